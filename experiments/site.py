@@ -32,6 +32,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ccl_jax._core.settings import AUTO
 from ccl_jax.devices import hosts, sharing
 from ccl_jax.models import pretrained
 from ccl_jax.runs import preparation, sweep
@@ -66,7 +67,8 @@ _WITHOUT = (
     *("renumber_labels", "verify_checksums", "download", "mirror", "workers", "max_unreadable"),
     *("devices", "batch_devices", "spmd", "distributed", "baseline"),
     *("coordinator", "num_processes", "process_id", "join_seconds", "eval_all_agents"),
-    *("seconds_per_step", "bandwidth_mbps", "latency_ms", "budget_seconds"),
+    *("seconds_per_step", "bandwidth_mbps", "latency_ms", "budget_seconds", "optimizer_share"),
+    "site_batch_size",  # Sites have a flag of this name, which may differ between them.
 )
 SETTINGS = [f.name for f in dataclasses.fields(Config) if f.name not in _WITHOUT]
 
@@ -121,6 +123,9 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         )
     config = site_task.config_of(given) if is_task else dataclasses.replace(USUAL, **given)
     if is_simulation and not connecting.get("check"):
+        if connecting.get("site_batch_size") == AUTO:
+            hosts.note(site_batch_flag.NO_SPEEDS)
+            del connecting["site_batch_size"]
         names = file and [entry.name for entry in file.entries]
         (site_task.simulate if is_task else _simulate)(config, given.keys(), names, connecting)
     elif config.seeds > 1:

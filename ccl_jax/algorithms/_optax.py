@@ -1,5 +1,6 @@
 """Applies an Optax optimizer at every agent, including optimizers that need the value of the loss."""
 
+import contextlib
 import functools
 from typing import Any
 
@@ -30,6 +31,8 @@ def needs_loss(optimizer: optax.GradientTransformation, params: PyTree) -> bool:
     Raises:
       ValueError: If the update needs further arguments, as a line search does.
     """
+    if not isinstance(optimizer, optax.GradientTransformationExtraArgs):
+        return False
     one_agent = trees.shapes_of_one(params)
 
     def trace(**arguments: Any) -> None:
@@ -38,12 +41,9 @@ def needs_loss(optimizer: optax.GradientTransformation, params: PyTree) -> bool:
                 lambda x: optimizer.update(x, optimizer.init(x), x, **arguments), one_agent
             )
 
-    try:
+    with contextlib.suppress(TypeError, ValueError):
         trace()
         return False
-    except (TypeError, ValueError):
-        if not isinstance(optimizer, optax.GradientTransformationExtraArgs):
-            raise
     try:
         trace(value=jnp.ones((), trees.sum_type(params)))
     except TypeError as error:

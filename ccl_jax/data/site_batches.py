@@ -9,16 +9,22 @@ Every subset has exactly the total weight of the whole batch. The site's mean gr
 unbiased, and has the same weight in an average. No other site needs to know its batch size.
 """
 
+import functools
 import numbers
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
 import numpy as np
 
+from ccl_jax._core.batch import Batch
 from ccl_jax._core.randomness import Stream, generator
+from ccl_jax.data.feeds import Feed
 
 PyTree = Any
+
+# A batch whose gradient takes less than this share of the fixed time saves little, and adds much noise.
+_SHORTEST_GRADIENT = 0.5
 
 
 def checked_size(name: str, size: Any, batch_size: int) -> int:
@@ -42,6 +48,38 @@ def check_not_private(is_private: bool) -> None:
         )
 
 
+def balanced_sizes(
+    batch_size: int,
+    gradient_seconds: Sequence[float] | np.ndarray,
+    fixed_seconds: Sequence[float] | np.ndarray,
+    suffices: Callable[[list[int]], bool] = all,
+) -> list[int]:
+    """Returns the batch sizes with which the agents' steps take about the same time.
+
+    The step is as short as the fastest agent's whole step, unless an agent needs longer for its smallest
+    useful batch. Every agent then takes the largest batch that fits into this time.
+
+    Args:
+      batch_size: The run's batch size, which no agent exceeds.
+      gradient_seconds: Each agent's time for the gradient of a whole batch.
+      fixed_seconds: The rest of each agent's step, such as the optimizer, which no batch shortens.
+      suffices: Whether some sizes meet a minimum, such as that of masked sums. The smallest batches grow
+        until they do, or until they are whole.
+    """
+    fixed = np.asarray(fixed_seconds, float)
+    per_example = np.maximum(gradient_seconds, 1e-12) / batch_size
+    useful = np.ceil(np.round(_SHORTEST_GRADIENT * fixed / per_example, 6))
+    fastest = np.min(fixed + batch_size * per_example)
+    for fewest in range(1, batch_size):
+        smallest = np.clip(useful, fewest, batch_size)
+        seconds = max(fastest, np.max(fixed + smallest * per_example))
+        fitting = np.floor(np.round((seconds - fixed) / per_example, 6))
+        sizes: list[int] = np.clip(fitting, smallest, batch_size).astype(int).tolist()
+        if suffices(sizes):
+            return sizes
+    return [batch_size] * len(fixed)
+
+
 def subsample(
     examples: PyTree,
     mask: np.ndarray,
@@ -51,6 +89,7 @@ def subsample(
     seed: int,
     epoch: int,
     position: int,
+    length: int | None = None,
 ) -> tuple[PyTree, np.ndarray, np.ndarray]:
     """Reduces the batches of one step.
 
@@ -62,22 +101,64 @@ def subsample(
       seed: The seed of the run.
       epoch: The epoch, counted from 1.
       position: The step within the epoch.
+      length: The length of the resulting batches; by default the largest size.
 
     Returns:
-      The examples, their weights and their positions in the whole batch, `[agents, max(sizes), ...]`.
+      The examples, their weights and their positions in the whole batch, `[agents, length, ...]`.
       After its own size, an agent's batch repeats its examples with the weight 0.
     """
     weights = mask.astype(np.promote_types(mask.dtype, np.float32))
     totals = weights.reshape(*mask.shape[:2], -1).sum(axis=2, dtype=np.float64)
-    columns = np.empty((len(agents), max(sizes)), int)
+    columns = np.empty((len(agents), length or max(sizes)), int)
     factors = np.zeros(columns.shape, weights.dtype)
     for row, (agent, size) in enumerate(zip(agents, sizes, strict=True)):
         offset = generator(Stream.SITE_BATCHES, seed, epoch, agent, position).random()
         chosen, factors[row, :size] = _choose(totals[row], size, offset)
-        columns[row] = np.resize(chosen, max(sizes))
+        columns[row] = np.resize(chosen, columns.shape[1])
     rows = np.arange(len(agents))[:, None]
     examples, weights = jax.tree.map(lambda x: x[rows, columns], (examples, weights))
     return examples, weights * np.expand_dims(factors, tuple(range(2, mask.ndim))), columns
+
+
+class SubsampledFeed:
+    """A feed of batches with weights, in which each agent needs only the start of its batch.
+
+    Args:
+      feed: A feed whose items are whole batches with masks.
+      sizes: The batch size of each agent in this process, by its number.
+      seed: The seed of the run.
+      length: The length of the resulting batches.
+      annotate: Makes an item from a batch, and from the whole mask and the positions in it.
+    """
+
+    def __init__(
+        self,
+        feed: Feed,
+        sizes: Mapping[int, int],
+        seed: int,
+        length: int,
+        annotate: Callable[[Batch, tuple[Any, Any]], Batch] = lambda batch, _: batch,
+    ) -> None:
+        self._feed, self._annotate = feed, annotate
+        self._subsample = functools.partial(
+            subsample, agents=list(sizes), sizes=list(sizes.values()), seed=seed, length=length
+        )
+        inputs, labels, mask = jax.tree.map(
+            lambda x: x.update(shape=(x.shape[0], length, *x.shape[2:])), feed.item
+        )
+        origin = feed.item.mask, jax.ShapeDtypeStruct(mask.shape[:2], np.int32)
+        self.item = annotate(Batch(inputs, labels, mask.update(dtype=np.float32)), origin)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._feed, name)
+
+    def epoch(self, epoch: int, start: int = 0) -> Iterator[Batch]:
+        """Yields the inputs, labels and weights of each step; see `Feed.epoch`."""
+        for position, (*examples, mask) in enumerate(self._feed.epoch(epoch, start), start):
+            (inputs, labels), weights, columns = self._subsample(
+                examples, mask, epoch=epoch, position=position
+            )
+            yield self._annotate(Batch(inputs, labels, weights), (mask, columns.astype(np.int32)))
 
 
 def _choose(weights: np.ndarray, size: int, offset: float) -> tuple[np.ndarray, np.ndarray]:

@@ -78,6 +78,20 @@ class NetworkSettings:
         ranges.POSITIVE,
         keyword_only=True,
     )
+    site_batch_size: str | None = setting(
+        None,
+        "auto: slow agents compute a random part of each batch, so that all steps take about the "
+        "same time; requires --seconds_per_step; default: whole batches",
+        ranges.Range(f"{AUTO} in a simulated run", lambda x: x == AUTO),
+        keyword_only=True,
+    )
+    optimizer_share: float | None = setting(
+        None,
+        "with --site_batch_size, the share of --seconds_per_step that a smaller batch does not "
+        "shorten; default: the share that the optimizer takes with ResNet-8",
+        ranges.Range("a number from 0 to 1", lambda x: 0 <= x <= 1),
+        keyword_only=True,
+    )
 
     def speeds(self) -> Speeds | None:
         """Returns the speeds of the agents and links, or None if none of them is set."""

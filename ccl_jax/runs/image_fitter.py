@@ -13,6 +13,7 @@ from ccl_jax._core.batch import Batch
 from ccl_jax.data.dataset import DatasetInfo, StreamedDataset
 from ccl_jax.data.feeds import Feed
 from ccl_jax.models import finetuning
+from ccl_jax.network import Speeds
 from ccl_jax.runs import _first_state, loading, summary
 from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.runs.fitting import SMALL_STEP, Fitter
@@ -89,7 +90,10 @@ class ImageFitter(Fitter):
             recorded = result.summary(run.class_counts)
             if run.network.rates is None:
                 return recorded
-            seconds = run.network.rates.seconds_per_step
+            # Smaller batches even out the times of the network, so these are for whole batches.
+            seconds = (
+                Speeds(config.seconds_per_step or 0).for_agents(config.agents).seconds_per_step
+            )
             return recorded | result.by_speed(run.class_counts, seconds > seconds.mean())
 
         options = self.common_options(evaluate, untrained_loss=math.log(run.objective.num_classes))

@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import os
 import signal
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -241,9 +241,10 @@ def main(
     elif config.seeds > 1:
         finish(config, *compare(config, {"": config}, dataset))
     else:
-        run = prepare(config, dataset)
-        with _interruptible(run.directory, [config.replace(workdir=str(run.directory.path))]):
-            summary = trainer.execute(run)
+        with _drawing([config]):
+            run = prepare(config, dataset)
+            with _interruptible(run.directory, [config.replace(workdir=str(run.directory.path))]):
+                summary = trainer.execute(run)
         hosts.tell(results_table([summary]))
         hosts.tell(accuracy_legend(run.config))
         tell_personal([summary])
@@ -270,13 +271,17 @@ def compare(
     for name, each in reversed([*methods.items()]):
         runs |= by_seed(each, below=name)
     labels = [each.label for each in methods.values()]
-    # Trackers are given the figures of a run when it ends.
-    can_wait = all(each.figures and not each.track for each in methods.values())
-    with drawing.in_background() if can_wait else contextlib.nullcontext():
+    with _drawing(methods.values()):
         workdir, ended = train_all(config, runs, dataset, methods=list(methods))
         ended.sort(key=lambda run: labels.index(run.config.label))
         _show(config, workdir, ended, labels)
     return workdir, ended
+
+
+def _drawing(configs: Iterable[Config]) -> contextlib.AbstractContextManager[None]:
+    """Draws figures in the background, unless a tracker needs them as soon as a run ends."""
+    can_wait = all(config.figures and not config.track for config in configs)
+    return drawing.in_background() if can_wait else contextlib.nullcontext()
 
 
 def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: list[str]) -> None:

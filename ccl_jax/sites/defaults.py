@@ -4,9 +4,10 @@ from collections.abc import Collection
 
 from ccl_jax import algorithms, privacy
 from ccl_jax.algorithms import tree_all_reduce
+from ccl_jax.data import floor
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
-from ccl_jax.sites.driver import consent, floor
+from ccl_jax.sites.driver import consent
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.training.secure_sums import FEWEST_SITES
 

@@ -9,6 +9,7 @@ from typing import Any
 from absl import flags
 
 from ccl_jax._core.launcher import without_password
+from ccl_jax._core.settings import AUTO
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.storage.directory import RunDirectory
@@ -147,5 +148,6 @@ def connection(
     saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
     if "proxy" in saved:
         saved["proxy"] = without_password(saved["proxy"])
-    size = site_batch_flag.of_real_site(connecting.get("site_batch_size"))
-    return dataclasses.replace(found, flags=saved, site_batch_size=size)
+    text = connecting.get("site_batch_size")
+    size = site_batch_flag.of_real_site(text)
+    return dataclasses.replace(found, flags=saved, site_batch_size=size, balances=text == AUTO)

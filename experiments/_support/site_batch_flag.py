@@ -2,23 +2,33 @@
 
 from collections.abc import Sequence
 
+from ccl_jax._core.settings import AUTO
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.storage.directory import RunDirectory
 
 HELP = (
     "number of images that each agent of a slow site computes per step, at most --batch_size; the site "
-    "keeps its weight; SIZE at a real site, NAME=SIZE,NAME=SIZE with --simulate; default: --batch_size"
+    "keeps its weight; SIZE at a real site, or auto to choose it from the measured speeds of all sites; "
+    "NAME=SIZE,NAME=SIZE with --simulate; default: --batch_size"
+)
+
+
+NO_SPEEDS = (
+    "note: Simulated sites are equally fast, so --site_batch_size=auto keeps their whole batches. To "
+    "model unequal speeds, use experiments.train with --seconds_per_step."
 )
 
 
 def of_real_site(text: str | None) -> int | None:
-    """Returns the size for this site, or None if the flag was not passed."""
-    if text is not None and not _is_size(text):
+    """Returns the size for this site, or None if the flag has no number."""
+    if text is None or text == AUTO:
+        return None
+    if not _is_size(text):
         raise ValueError(
-            f"--site_batch_size is {text!r}. At a real site, pass its own batch size as a positive "
-            "number, for example --site_batch_size=8."
+            f"--site_batch_size is {text!r}. At a real site, pass auto, or its own batch size as a "
+            "positive number, for example --site_batch_size=8."
         )
-    return None if text is None else int(text)
+    return int(text)
 
 
 def of_simulation(text: str | None, names: Sequence[str], config: Config) -> dict[int, int]:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ccl_jax._core.settings import AUTO
 from ccl_jax.devices import hosts
 from ccl_jax.runs import summary, sweep
 from ccl_jax.runs.checkpoints import Stopped
@@ -70,7 +71,7 @@ def train(
     arguments = {
         name: value for name, value in connecting.items() if name not in ("check", "alone")
     }
-    arguments["site_batch_size"] = connection.site_batch_size
+    arguments["site_batch_size"] = AUTO if connection.balances else connection.site_batch_size
     with _in_terms_of_flags():
         scores = site_tasks.train(config, given, connection, arguments, _code(config))
     directory = Path(config.workdir or "")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
-from scipy import special, stats
+from scipy import special
 
 from ccl_jax._core.randomness import Stream, generator
 from ccl_jax.runs.loading import LoadedTask
@@ -108,7 +108,7 @@ def _interval(name: str, value: float, without_part: list[float], size: int) -> 
     if not without_part or not np.isfinite([value, *without_part]).all():
         return []
     variance = (len(without_part) - 1) * np.var(without_part)
-    quantile = stats.t.ppf(0.975, len(without_part) - 1)
+    quantile = special.stdtrit(len(without_part) - 1, 0.975)
     if name in _PROPORTIONS:  # Wilson's interval, at the effective number of rows.
         square = quantile**2 * (variance / (value * (1 - value)) if variance > 1e-20 else 1 / size)
         margin = math.sqrt(square * (value * (1 - value) + square / 4))

@@ -4,7 +4,8 @@ A run with speeds has recorded its time. For any other run, and for other speeds
 the run's exchanges; see `_exchange`. A record lacks the single messages, so the replay assumes messages
 of equal size in all rounds of an exchange. This estimate has further limits:
 
-- Asynchronous runs cannot be timed again, because the speeds determine how they train.
+- Asynchronous runs and runs with `site_batch_size` cannot be timed again, because
+  the speeds determine how they train.
 - Budgets are no longer equal after runs were timed again.
 - Stragglers are drawn again, and offline agents count only by the bytes that they save.
 - A user's algorithm is replayed as rounds of messages to all neighbours, unless its `Capabilities`
@@ -31,6 +32,10 @@ from experiments.study.records import Record
 
 _ASYNCHRONOUS = (
     "The speeds determine how an asynchronous method trains, so its runs cannot be timed for other "
+    "speeds. To get their time, set the speeds in the plan and run the study."
+)
+_BALANCED = (
+    "The speeds determine the batches of --site_batch_size=auto, so its runs cannot be timed for other "
     "speeds. To get their time, set the speeds in the plan and run the study."
 )
 _UNCOUNTED = "The operations of the model could not be counted. Pass --seconds_per_step."
@@ -114,6 +119,8 @@ class Timer:
         algorithm = records.value(record, "algorithm")
         if record.get("is_asynchronous") or records.is_asynchronous(algorithm):
             return _ASYNCHRONOUS
+        if records.value(record, "site_batch_size"):
+            return _BALANCED
         if self.speeds(record).gflops is not None and record.get("cost", {}).get("flops") is None:
             return _UNCOUNTED
         try:

@@ -79,6 +79,8 @@ NOT_DRAWN = {
 # A setting that needs another one is drawn together with it, so that it is not always refused.
 _PARTNERS = {
     "budget_seconds": {"seconds_per_step": 0.1},
+    "site_batch_size": {"seconds_per_step": "1,0.05,0.05,0.05"},
+    "optimizer_share": {"seconds_per_step": "1,0.05,0.05,0.05", "site_batch_size": "auto"},
     "drop_burst": {"drop": 0.3},
     "drop_one_way": {"drop": 0.3},
     "sam_adaptive": {"sam_rho": 0.02},

@@ -139,7 +139,7 @@ def check_counters(run, summary, rows):
     if "samples_seen_per_agent" in summary and config.dp_epsilon is None:
         seen = summary["samples_seen_per_agent"]
         assert seen <= summary["steps"] * np.minimum(sizes, config.batch_size).mean()
-        if has_usual_epochs and everyone_trains(config):
+        if has_usual_epochs and everyone_trains(config) and not run.data.agent_batch_sizes:
             expected = config.epochs * sizes
             if config.algorithm == "diloco" or (config.algorithm == "fedavg" and is_weighted):
                 expected = np.maximum(expected, summary["steps"])  # No batch stays empty.
@@ -151,6 +151,8 @@ def check_clock(run, summary):
     config, seconds = run.config, summary["modelled_seconds"]
     per_agent = lambda value: np.array(str(value).split(","), float)
     step_seconds = per_agent(config.seconds_per_step or 0)
+    if run.data.agent_batch_sizes:
+        step_seconds = run.network.rates.seconds_per_step
     bytes_per_second = per_agent(config.bandwidth_mbps or np.inf) * 1e6 / 8
     computing = summary["steps"] * step_seconds.max()
     all_bytes = summary["bytes_sent_per_agent"] * config.agents

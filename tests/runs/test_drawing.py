@@ -78,3 +78,23 @@ assert "matplotlib" not in sys.modules
     assert "run/figures/accuracy.png" in ended.stdout and "partition.png" in ended.stdout
     found = sorted(file.stem for file in tmp_path.rglob("*.png"))
     assert found == 4 * ["accuracy"] + ["features"] + 3 * ["partition"]
+
+
+@on_linux
+def test_predict_imports_no_scikit_learn_and_a_run_no_matplotlib(tmp_path):
+    program = """
+import sys
+import numpy as np
+from ccl_jax.runs import sweep
+from ccl_jax.tasks.heart import HOSPITALS
+from experiments import heart
+import experiments.predict, experiments._support.table_predictions
+assert not {"sklearn", "scipy.stats"} & set(sys.modules)
+for name in HOSPITALS:
+    np.savetxt(f"processed.{name}.data", np.random.default_rng(0).normal(size=(30, 14)), "%f", ",")
+sweep.main(heart.DEFAULTS.replace(data_dir=".", epochs=2, workdir="run"))
+assert "matplotlib" not in sys.modules
+"""
+    ended = python(tmp_path, "-c", program)
+    assert ended.returncode == 0 and "warning" not in ended.stderr, ended.stderr
+    assert sorted(file.stem for file in tmp_path.rglob("*.png")) == ["accuracy", "partition"]

@@ -3,8 +3,7 @@
 import numpy as np
 import pytest
 
-from ccl_jax.data import feeds
-from ccl_jax.sites.driver import floor
+from ccl_jax.data import feeds, floor
 
 
 @pytest.mark.parametrize(

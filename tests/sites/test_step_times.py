@@ -24,15 +24,21 @@ ALL = Remedies({"int8": 4, "int4": 7, "int2": 12}, True, True, True, True)
     ("slow", "remedies", "cause", "advice"),
     [
         ({"computing": 1.1}, ALL, None, "slowest site is c, but"),
-        ({"computing": 2.0}, ALL, "computing", "=16 at that site when it resumes"),
+        ({"computing": 2.0}, ALL, "computing", "=auto at that site in a new run, or --site"),
+        ({"computing": 2.0}, ALL._replace(is_balanced=True), "computing", "=16 at that site when"),
         (
             {"computing": 50.0},
             Remedies(smaller_batch=True),
             "computing",
-            "=8 at that site in a new",
+            "=auto at that site in a new run.",
         ),
         ({"computing": 2.0}, Remedies(), "computing", "cannot be reduced"),
-        ({"computing": 2.0}, ALL._replace(keeps_floor=lambda _, n: n >= 20), "computing", "=20 at"),
+        (
+            {"computing": 2.0},
+            ALL._replace(keeps_floor=lambda _, n: n >= 20),
+            "computing",
+            "=20 when",
+        ),
         (
             {"computing": 2.0},
             ALL._replace(keeps_floor=lambda *_: False),

@@ -10,6 +10,7 @@ import pytest
 from flax import linen as nn
 
 import ccl_jax
+from ccl_jax.sites.driver import balancing
 from ccl_jax.tasks import heart
 from experiments import cli, export, predict, site, train
 from tests.sites.test_heart_example import write_hospitals
@@ -98,6 +99,24 @@ def test_sites_equal_the_simulation(method, folder):
         assert run.row["own_loss"] == pytest.approx(clients[name]["loss"], abs=1e-4)
 
 
+@pytest.mark.slow
+def test_a_slow_site_chooses_its_batch_size_and_keeps_it(folder, monkeypatch):
+    def measure(task, connection):
+        return balancing.Speed(4.0 if connection.site == 1 else 1.0, 0.0, 8, 0, 0)
+
+    monkeypatch.setattr(balancing, "measure", measure)
+    flags = [
+        "--task=shapes",
+        "--batch_size=8",
+        "--schedule=constant",
+        "--algorithm=tree-all-reduce",
+    ]
+    assert at_sites(folder, *flags, "--epochs=1", "--site_batch_size=auto") == [0, 0, 0]
+    assert at_sites(folder, *flags, "--epochs=2") == [0, 0, 0]
+    records = [json.loads((folder / name / "site.json").read_text()) for name in SIZES]
+    assert [record["site_batch_size"] for record in records] == [8, 2, 8]
+
+
 def test_a_finished_site_predicts_exports_and_continues(folder, capsys):
     flags = [
         "--task=shapes",
@@ -126,6 +145,16 @@ def test_a_finished_site_predicts_exports_and_continues(folder, capsys):
     repeated = ccl_jax.load_run(folder / "b")
     assert (repeated.step, repeated.config.epochs) == (longer.step, 2)
     assert_close(repeated.consensus, longer.consensus)
+
+
+def test_a_site_caches_its_programs_before_it_builds_the_task(folder, capsys):
+    def read_nothing(data_dir):
+        raise ValueError(f"The cache is {jax.config.jax_compilation_cache_dir}.")
+
+    ccl_jax.tasks.register("unread", model=Net())(read_nothing)
+    flags = ["--task=unread", f"--compile_cache={folder}/cache", *site_flags(folder, "a")]
+    assert real_sites.exit_codes_in_threads([flags]) == [2]
+    assert f"The cache is {folder}/cache." in capsys.readouterr().err
 
 
 def test_the_simulation_has_the_defaults_of_real_sites(folder):

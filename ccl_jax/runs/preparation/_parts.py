@@ -85,6 +85,13 @@ def make_parts(
         raise ValueError(
             "--budget_seconds requires --seconds_per_step, the time that an agent computes per step."
         )
+    if config.site_batch_size is not None and config.seconds_per_step is None:
+        raise ValueError(
+            "--site_batch_size=auto requires --seconds_per_step, the time that each agent computes per "
+            "step with a whole batch."
+        )
+    if config.optimizer_share is not None and config.site_batch_size is None:
+        raise ValueError("--optimizer_share requires --site_batch_size=auto. Add that flag.")
     topology = objects.topology or make_topology(config)
     objective = training.Objective(
         num_classes,

@@ -20,6 +20,7 @@ from ccl_jax.runs import trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones, pinning
 from ccl_jax.runs.preparation import (
+    _balancing,
     _defaults,
     _parts,
     _small_agents,
@@ -117,6 +118,7 @@ def build_with_objects(
         run = _build_images(config, directory, dataset, plan, data, objects)
     else:
         run = build_task(config, directory, dataset, plan or make_plan(config), objects)
+    run = _balancing.apply(run)
     began_secret = config.resume and "privacy" in directory.made_with()
     return run.with_secret_noise() if run.config.dp_secret is not False or began_secret else run
 
@@ -240,9 +242,10 @@ def rebuild(run: Run, config: Config, data: run_data.Data) -> Run:
       config: The new settings, with the same model and a batch size other than 0.
       data: The new data, with the same image shape and classes.
     """
-    data = protection.with_privacy(config, dataclasses.replace(data, batch_size=config.batch_size))
+    data = dataclasses.replace(data, batch_size=config.batch_size, agent_batch_sizes=())
+    data = protection.with_privacy(config, data)
     parts = _parts.for_data(config, data, run.plan, Objects(), data.dataset.class_names)
-    return dataclasses.replace(run, shared_seen=None, **parts)
+    return _balancing.apply(dataclasses.replace(run, shared_seen=None, **parts))
 
 
 def with_epoch_steps(run: Run, steps: Fraction) -> Run:
@@ -282,6 +285,7 @@ def prepare_memory(
 ) -> None:
     """Lets the C library keep what a large model's steps allocate (`devices.memory`)."""
     if models.forward_bytes(model, image_shape, batch_size) >= memory.LARGE:
+        memory.share_main_heap()
         memory.keep_freed()
 
 

@@ -10,13 +10,14 @@ import numpy as np
 
 from ccl_jax import tasks, trees
 from ccl_jax._core.batch import Batch
-from ccl_jax.data import feature_shift, feeds, images
+from ccl_jax.data import feature_shift, feeds, images, site_batches
 from ccl_jax.data.dataset import StreamedDataset
 from ccl_jax.data.feeds import Feed
 from ccl_jax.privacy import PrivateFeed, Sampler
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.preparation.sources import AnyDataset
+from ccl_jax.training.library.batching import AnnotatedBatch
 
 
 def make_sampler(data: Data, config: Config) -> feeds.Sampler:
@@ -35,15 +36,20 @@ def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> 
     """What the training loop is fed from; `here` are the agents of this process, with several."""
     dataset, sampler = data.dataset, make_sampler(data, config)
     agents = feeds.ALL_AGENTS if here is None else here
-    feed: Feed
+    feed: Any
     if isinstance(dataset, tasks.TaskDataset):
-        feed = _of_task(dataset.train, sampler, agents)
+        feed = _of_task(dataset.train, sampler, agents, is_subsampled=bool(data.agent_batch_sizes))
     elif isinstance(dataset, StreamedDataset):
         feed = feeds.of_stream(dataset, sampler, agents, config.workers, config.max_unreadable)
-    elif here is None:
+    elif here is None and not data.agent_batch_sizes:
         feed = feeds.OnDevice(dataset, sampler)
     else:
-        feed = feeds.of_images(dataset, sampler, here)
+        feed = feeds.of_images(dataset, sampler, agents)
+    if data.agent_batch_sizes:
+        sizes = {k: data.agent_batch_sizes[k] for k in np.arange(feed.agents)[agents].tolist()}
+        # A task's loss may need the mask of the whole batch.
+        options = {} if config.task is None else {"annotate": AnnotatedBatch.of}
+        feed = site_batches.SubsampledFeed(feed, sizes, config.seed, sampler.batch_size, **options)
     if data.shifts:
         feed = feature_shift.Shifted(feed, data.shifts, data.degrees, dataset.scale)
     if isinstance(sampler, Sampler):
@@ -51,11 +57,13 @@ def make_feed(data: Data, config: Config, here: Sequence[int] | None = None) -> 
     return feed if data.period_steps is None else _Periods(feed, data.period_steps)
 
 
-def _of_task(examples: tasks.Split, sampler: feeds.Sampler, here: feeds.Agents) -> Feed:
+def _of_task(
+    examples: tasks.Split, sampler: feeds.Sampler, here: feeds.Agents, is_subsampled: bool
+) -> Feed:
     """Returns a feed of the batches that the step of `make_train_step` takes."""
     # The step warns about losses that a mask would affect, so it gets one only if necessary.
-    is_private = isinstance(sampler, Sampler)
-    has_mask = is_private or examples.has_weights or not sampler.rows_and_mask(1)[1].all()
+    is_random = is_subsampled or isinstance(sampler, Sampler)
+    has_mask = is_random or examples.has_weights or not sampler.rows_and_mask(1)[1].all()
 
     def batch(rows: np.ndarray, mask: np.ndarray | None = None, epoch: int = 1) -> Batch:
         chosen = examples.batch(rows, mask, epoch - 1)

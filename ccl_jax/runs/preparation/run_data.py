@@ -81,6 +81,7 @@ class Data:
         the final model, which is trained on all images, may have a weaker one.
       fixed_steps: The setting `steps_per_epoch`.
       period_steps: The mean steps of an epoch in a run with `budget_seconds`, once they are known.
+      agent_batch_sizes: The batch size of each agent, if `site_batch_size` reduces any.
     """
 
     dataset: AnyDataset
@@ -101,6 +102,7 @@ class Data:
     is_fold: bool = False
     fixed_steps: int | None = None
     period_steps: Fraction | None = None
+    agent_batch_sizes: tuple[int, ...] = ()
 
     @functools.cached_property
     def guarantee(self) -> Guarantee | None:

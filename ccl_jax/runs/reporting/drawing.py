@@ -1,4 +1,4 @@
-"""Where the figures of runs are drawn: at once, or by a second process while the next run begins.
+"""Where the figures of runs are drawn: at once, or by a second process while the training goes on.
 
 Tracing and matplotlib are Python: each leaves all cores but one idle, and a thread would gain nothing.
 """

@@ -112,15 +112,13 @@ class SiteData:
         seed: int,
         privacy: Mechanism | None,
         read_threads: int = 0,
-        site_batch_size: int | None = None,
+        site_batch_size: Any = None,
         fills_empty_batches: bool = False,
     ) -> None:
         self._fills_empty_batches = fills_empty_batches
         if site_batch_size is not None:
             site_batches.check_not_private(privacy is not None)
-        self.site_batch_size = site_batches.checked_size(
-            "site_batch_size", site_batch_size, batch_size
-        )
+        site_batch_size = site_batches.checked_size("site_batch_size", site_batch_size, batch_size)
         self._ordered = data if isinstance(data, OrderedData) else None
         if self._ordered is None:
             _check_marked_gaps("data", data)
@@ -156,16 +154,24 @@ class SiteData:
         if privacy and privacy.colluders:  # The roster outlasts this site's directory.
             self.facts["colluders"] = int(privacy.colluders)
         self.example = self.own_example = self._batch_function([self._size], 0, batch_size)(0)
-        self.is_whole_batch = self.site_batch_size == batch_size
-        if not self.is_whole_batch:
-            if self.examples.is_in_memory and isinstance(data, tuple | list):
-                batching.warn_about_ignored_labels(
-                    batching.as_arrays(*data[:2])[1], self.examples.weights
-                )
-            self.own_example = self._batch_function([self._size], 0, self.site_batch_size)(0)
+        self.resize(site_batch_size)
+        if (
+            not self.is_whole_batch
+            and self.examples.is_in_memory
+            and isinstance(data, tuple | list)
+        ):
+            labels = batching.as_arrays(*data[:2])[1]
+            batching.warn_about_ignored_labels(labels, self.examples.weights)
         numbered_groups = None if groups is None else np.unique(groups, return_inverse=True)[1]
         self.scan = _scan("data", self.examples, numbered_groups)
         self.digest, self.columns = self.scan.digest, _columns.of_data(data)
+
+    def resize(self, site_batch_size: int) -> None:
+        """Sets the length of the batches that this site computes."""
+        self.site_batch_size = site_batch_size
+        self.is_whole_batch = site_batch_size == self._batch_size
+        if not self.is_whole_batch:
+            self.own_example = self._batch_function([self._size], 0, site_batch_size)(0)
 
     def batches(self, sizes: Sequence[int], site: int, steps: range) -> Iterator[Any]:
         """Yields this site's rows of `ccl_jax.batches` for some steps, as `[1, batch, ...]`."""
@@ -283,19 +289,23 @@ class HeldOutData:
         self.digest = self.scan.digest
 
 
+def ignores_labels(scan: Scan, objective: Objective) -> bool:
+    """Whether the built-in loss ignores some labels, which the choice of a subset does not know."""
+    has_ignored_class = not all(objective.class_weights or [1])
+    return objective.loss_fn is None and (scan.has_negative_label or has_ignored_class)
+
+
 def counted_rows(data: examples.Examples, scan: Scan, objective: Objective) -> np.ndarray:
     """Returns whether each example enters the loss, as far as its weights and labels tell."""
     class_weights = np.asarray(objective.class_weights or [1])
-    ignores_labels = objective.loss_fn is None and (
-        scan.has_negative_label or not class_weights.all()
-    )
-    if not ignores_labels and not data.has_weights:
+    reads_labels = ignores_labels(scan, objective)
+    if not reads_labels and not data.has_weights:
         return np.ones(data.size, bool)
 
     def is_counted(rows: np.ndarray) -> np.ndarray:
         _, labels, weights = data.batch(rows[None])
         counted = np.reshape(weights, (len(rows), -1)) != 0
-        if ignores_labels:
+        if reads_labels:
             labels = np.reshape(labels, (len(rows), -1))
             counted = counted & (labels >= 0) & (class_weights.take(labels, mode="clip") != 0)
         return counted.any(axis=1)

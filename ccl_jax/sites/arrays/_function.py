@@ -11,12 +11,12 @@ import numpy as np
 
 from ccl_jax import algorithms
 from ccl_jax._core import messages, ranges
-from ccl_jax.devices import environment
+from ccl_jax._core.settings import AUTO
+from ccl_jax.devices import environment, memory
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import labels
 from ccl_jax.sites.arrays import (
-    _allocator,
     _bad_values,
     _checks,
     _columns,
@@ -88,7 +88,7 @@ def train_at_site(
     best_metric: str = "loss",
     best_mode: str | None = None,
     read_threads: int = 1,
-    site_batch_size: int | None = None,
+    site_batch_size: int | str | None = None,
     proxy: str | None = None,
     trust_peers: bool = False,
 ) -> SiteResult:
@@ -172,7 +172,9 @@ def train_at_site(
         validation, if it is slower than the others. It trains on a random subset of each batch, with the
         same expected gradient. A warning reports a loss or an algorithm for which that does not keep the
         objective. The size can change when the run resumes, if the method can continue without a lost
-        site. A private step does not support it.
+        site. A private step does not support it. With "auto", the sites time their steps before a new
+        run begins, and this site takes a smaller training batch if it is slow. It keeps the whole batch
+        if the step is private, or if a smaller one would change the objective.
       proxy: The HTTP proxy through which this site dials its neighbours, as "http://HOST:PORT" or
         "http://USER:PASSWORD@HOST:PORT". The password is sent only to the proxy.
       trust_peers: Whether this site accepts that the others could reconstruct its examples. Gossip,
@@ -248,6 +250,7 @@ def train_at_site(
     shared = _checks.shared_values({} if shared is None else shared)
     read_threads = _checks.whole_number("read_threads", read_threads, 0)
     criterion = _checks.criterion(best_metric, best_mode)
+    balances = isinstance(site_batch_size, str) and site_batch_size == AUTO
     own_data = _data.SiteData(
         data,
         weights,
@@ -256,7 +259,7 @@ def train_at_site(
         seed,
         privacy,
         read_threads,
-        site_batch_size,
+        None if balances else site_batch_size,
         fills_empty_batches=algorithms.has_server_model(parts.algorithm),
     )
     validating = _checks.validation_options(
@@ -277,7 +280,7 @@ def train_at_site(
             _bad_values.check_class_indices(argument, dataset)
 
     connection = from_site_file(sites, name, key, listen, patience, proxy, trust_peers, min_sites)
-    connection = dataclasses.replace(connection, flags=own_data.flags)
+    connection = dataclasses.replace(connection, flags=own_data.flags, balances=balances)
     _checks.graph(topology, "the step's graph", connection)
     options = _task.Options(
         steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating
@@ -297,7 +300,7 @@ def train_at_site(
     with (
         environment.caching_programs(),
         placement.as_context(),
-        _allocator.returning_large_buffers(model_bytes),
+        memory.returning_large_buffers(model_bytes),
     ):
         with _garbage.collecting_rarely(), _checks.explaining_agents_axis(initial, topology.agents):
             program = UserProgram(

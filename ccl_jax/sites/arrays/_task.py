@@ -24,7 +24,7 @@ from ccl_jax.sites.arrays import (
     _step_logs,
 )
 from ccl_jax.sites.arrays._bad_values import DataCheck
-from ccl_jax.sites.arrays._data import SiteData, counted_rows
+from ccl_jax.sites.arrays._data import SiteData, counted_rows, ignores_labels
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
 from ccl_jax.sites.driver import bottleneck, model_mean, recovery, reductions
@@ -80,17 +80,17 @@ class ArrayTask(Task):
         self._exchange, self._directory, self._log = exchange, directory, log
         (self._site,) = exchange.here
         parts, network = program.parts, program.program.network
-        own_program = program.program._replace(item=data.own_example)
-        self.batch_size, self.site_batch_size = data.example.mask.shape[1], data.site_batch_size
-        self.step = SiteStep(own_program, np.arange(len(names)), exchange, program.shapes)
         self.steps, self.names, self.shared = options.steps, names, {"steps": options.steps}
+        self.batch_size = data.example.mask.shape[1]
+        self._compile()
         self.tolerates_loss = recovery.tolerates_loss(parts.method, parts.hyperparameters, network)
         self.is_private = parts.objective.privacy is not None
         remedies = bottleneck.remedies_of(
             parts.method, parts.hyperparameters, network, parts.objective, parts.choices.compression
         )
+        counts_all = not ignores_labels(data.scan, parts.objective)
         self.remedies = remedies._replace(
-            read_threads=True, keeps_objective=lambda: program.allows_smaller_batches
+            read_threads=True, keeps_objective=lambda: counts_all and program.allows_smaller_batches
         )
         self.shows_progress = options.progress
         self.checkpoint_steps = options.checkpoint_every
@@ -117,6 +117,13 @@ class ArrayTask(Task):
         """Learns the sizes of all sites, which determine the length of an epoch."""
         self._sizes = [entry["facts"]["examples"] for entry in entries]
         return self
+
+    def initial_state(self) -> TrainState:
+        return self._program.initial_state()
+
+    def resize(self, site_batch_size: int) -> None:
+        self._data.resize(site_batch_size)
+        self._compile()
 
     def execute(self, train: Train) -> Summary:
         directory, saved = self._directory, _checkpoints(self._directory)
@@ -236,6 +243,11 @@ class ArrayTask(Task):
     ) -> tuple[TrainState, Progress]:
         progress = _with_last_row(self.skip_to(self.steps, progress), metrics)
         return self._program.new_state(*consensus), progress
+
+    def _compile(self) -> None:
+        program, self.site_batch_size = self._program, self._data.site_batch_size
+        own = program.program._replace(item=self._data.own_example)
+        self.step = SiteStep(own, np.arange(len(self.names)), self._exchange, program.shapes)
 
     @functools.cached_property
     def _counted(self) -> np.ndarray:

@@ -15,7 +15,7 @@ from ccl_jax.training import assemble
 from ccl_jax.training.objective import Objective
 
 # A delay gets no advice if it is below this share of a step, or within the jitter of thread scheduling.
-_NOTABLE_SHARE, _NOTABLE_SECONDS = 0.2, 0.01
+_NOTABLE_SHARE, NOTABLE_SECONDS = 0.2, 0.01
 
 # A step has costs that no batch size reduces, so the advice lowers the size by at most this factor.
 _LARGEST_REDUCTION = 4
@@ -41,6 +41,7 @@ class Remedies(NamedTuple):
       diloco: Whether the method averages exactly in every step, and DiLoCo could replace it.
       keeps_floor: Returns whether the masked totals hold enough examples, given a site's name and its
         smaller batch size.
+      is_balanced: Whether the run has begun with --site_batch_size=auto.
     """
 
     compressions: Mapping[str, float] = {}
@@ -51,6 +52,7 @@ class Remedies(NamedTuple):
     keeps_objective: Callable[[], bool] = lambda: True
     diloco: bool = False
     keeps_floor: Callable[[str, int], bool] = lambda site, size: True
+    is_balanced: bool = False
 
 
 class LinkTime(NamedTuple):
@@ -164,7 +166,7 @@ def find(
     }
     cause = max(delays, key=delays.__getitem__)
     site = f"The slowest site is {slowest.site}"
-    if delays[cause] < max(_NOTABLE_SHARE * (slowest.work + link.seconds), _NOTABLE_SECONDS):
+    if delays[cause] < max(_NOTABLE_SHARE * (slowest.work + link.seconds), NOTABLE_SECONDS):
         message = f"{site}, but no site or link delays the run much."
         return {"cause": None, "sites": [slowest.site], "message": message}
     if cause == "link":
@@ -212,7 +214,10 @@ def _batch_advice(report: Report, usual_seconds: float, remedies: Remedies) -> s
         return "The masked totals need its whole batch, so it needs a faster machine."
     flag = f"--site_batch_size={size}"
     when = "when it resumes, or in a new run" if remedies.on_resume else "in a new run"
-    return f"Pass {flag} at that site {when}."
+    if remedies.is_balanced:
+        return f"Pass {flag} at that site {when}."
+    on_resume = f", or {flag} when it resumes" if remedies.on_resume else ""
+    return f"Pass --site_batch_size=auto at that site in a new run{on_resume}."
 
 
 def _edge_advice(link: LinkTime, links: Sequence[LinkTime]) -> str | None:

@@ -29,6 +29,7 @@ class Connection:
       patience_seconds: How long to wait for a disconnected neighbour, also in a check.
       min_sites: The size of the smallest group that continues without the others; None waits.
       site_batch_size: The value of --site_batch_size, which is not a setting that all sites share.
+      balances: Whether that value is "auto" instead.
       proxy: The HTTP proxy through which this site dials.
       secure_sums: Whether all sums must be secure.
       trusts_peers: Whether this site consents to messages that may reveal its examples.
@@ -44,6 +45,7 @@ class Connection:
     patience_seconds: float = PATIENCE_SECONDS
     min_sites: int | None = None
     site_batch_size: int | None = None
+    balances: bool = False
     proxy: Proxy | None = None
     secure_sums: bool = False
     trusts_peers: bool = False

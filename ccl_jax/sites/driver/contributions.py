@@ -7,9 +7,9 @@ site may have other options.
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from ccl_jax.data import floor
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.failures import Refusal
-from ccl_jax.sites.driver import floor
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.consent import CONSENT
 

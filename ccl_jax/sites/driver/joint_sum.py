@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
+from ccl_jax.data import floor
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import comparison, diagnosis, failures, frames
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover
@@ -30,7 +31,6 @@ from ccl_jax.sites.driver import (
     consent,
     departure,
     fingerprints,
-    floor,
     history,
     key_agreement,
     life,

@@ -21,6 +21,7 @@ from ccl_jax.sites._transport.session import Process
 from ccl_jax.sites._transport.timing import Reports
 from ccl_jax.sites.driver import (
     absences,
+    balancing,
     checkpoints,
     contributions,
     departure,
@@ -130,6 +131,8 @@ class Site:
         """
         self._own = own
         own.place_in(self._directory)
+        if self.connection.balances and not self._safeguards.is_private:
+            own.entry["balances"] = True
         diagnosis.check_proxy(self.node, has_begun=self._record is not None)
         permissions.protect(self._directory.path)
         self._log_start()
@@ -139,12 +142,15 @@ class Site:
             if self.refusal is not None:
                 raise failures.Refusal(self.refusal)
             if self._record is None:
-                yield self._wait_for_start(prepare)
+                task = self._wait_for_start(prepare)
             else:
                 self._log.write(f"Resuming the run {self._roster.run_id}.")
                 task = prepare(self._record.roster)
                 self._check_min_sites(task)
-                yield task
+            if self.connection.balances:
+                with self._announcing_errors():
+                    self._balance(task)
+            yield task
 
     def wait_for_agreement(self) -> None:
         """Waits inside `joined` until the neighbours that training needs have this site's settings."""
@@ -281,12 +287,16 @@ class Site:
             own.check_joined(entries)
             with self._announcing_errors():
                 task = prepare(entries)
+                if not roster.agreed and any(entry.get("balances") for entry in entries):
+                    speed = balancing.measure(task, self.connection)
+                    own.entry = own.entry | {"speed": speed._asdict()}
+                    start.replace_entry(own.entry)
             with failures.refusing():
                 self._check_min_sites(task)
             check = functools.partial(self.check_floor, batch_size=task.batch_size)
             if start.wait_until_ready(entries, task.shared, task.contribution(0)._asdict(), check):
                 break
-            note("A site has returned with other data. Preparing the run again.")
+            note("A site has returned with other data or options. Preparing the run again.")
         own.check_joined(roster.agreed)
         self._join(roster.agreed)
         if own.entry in roster.agreed:
@@ -294,6 +304,14 @@ class Site:
         else:
             note(f"Joining the run {roster.run_id}, which the other sites have already begun.")
         return task
+
+    def _balance(self, task: Task) -> None:
+        """Applies --site_batch_size=auto, once the run has begun."""
+        stored = self._record and (self._record.site_batch_size or task.batch_size)
+        size, note = balancing.choose(task, self._roster.agreed, self.connection.site, stored)
+        self._log.note(note)
+        if size != task.site_batch_size:
+            task.resize(size)
 
     def _check_min_sites(self, task: Task) -> None:
         is_supported = isinstance(self.neighbors, Group) or may_drop_neighbors(task)

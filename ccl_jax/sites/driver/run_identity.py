@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import frames, identity
+from ccl_jax.sites.driver import balancing
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
 
@@ -38,7 +39,10 @@ _ENTRY_TYPES: dict[str, type] = {
     "format": int,
     "workdir": str,
     "validation": str,
+    "balances": bool,
+    "speed": dict,
 }
+_OPTIONAL_FIELDS = {"format": 0, "workdir": "", "validation": "", "balances": False, "speed": {}}
 
 Entries = Sequence[Mapping[str, Any]]
 IsValid = Callable[[Any], bool]
@@ -109,7 +113,8 @@ def is_valid_entry(entry: Any, is_valid_facts: IsValid) -> bool:
     """Whether a value from another site could be the `entry` of an `OwnData`."""
     return (
         isinstance(entry, dict)
-        and frames.has_fields({"format": 0, "workdir": "", "validation": ""} | entry, _ENTRY_TYPES)
+        and frames.has_fields(_OPTIONAL_FIELDS | entry, _ENTRY_TYPES)
+        and ("speed" not in entry or balancing.is_valid_speed(entry["speed"]))
         and is_valid_facts(entry["facts"])
         and all(type(step) is int for step in entry["old_checkpoints"])
     )

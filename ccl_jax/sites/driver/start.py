@@ -29,8 +29,8 @@ Entries = Sequence[Mapping[str, Any]]
 
 
 def facts_checksum(entries: Entries) -> str:
-    """Returns a checksum of the facts on which the compiled step depends."""
-    return frames.checksum([entry["facts"] for entry in entries])
+    """Returns a checksum of the facts on which the compiled step and its timing depend."""
+    return frames.checksum([(entry["facts"], entry.get("balances")) for entry in entries])
 
 
 class Start:
@@ -71,6 +71,10 @@ class Start:
                 return [status.entry for status in present.values()]
             self._wait(present)
         return self._roster.agreed
+
+    def replace_entry(self, entry: dict[str, Any]) -> None:
+        """Changes this site's entry, but not its facts, before `wait_until_ready`."""
+        self._status = self._status._replace(entry=entry)
 
     def wait_until_ready(
         self,

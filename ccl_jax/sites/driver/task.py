@@ -79,6 +79,14 @@ class Task(abc.ABC):
     def execute(self, train: Train) -> Summary:
         """Calls `train` with the last checkpoint or the initial state, and writes summary.json."""
 
+    @abc.abstractmethod
+    def initial_state(self) -> TrainState:
+        """Returns a new state on which the step can run, without asking other sites."""
+
+    @abc.abstractmethod
+    def resize(self, site_batch_size: int) -> None:
+        """Compiles the step for smaller batches, before `execute`."""
+
     def start(self, state: TrainState, is_repeated: bool) -> TrainState:
         """Returns the state before the first step, which the sites may compute together."""
         return state

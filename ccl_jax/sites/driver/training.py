@@ -70,7 +70,9 @@ class Driver:
         (self._site,) = neighbors.here
         self._notes = Notes()
         remedies = task.remedies._replace(
-            smaller_batch=not task.is_private, on_resume=may_change_batches(task, neighbors)
+            smaller_batch=not task.is_private,
+            on_resume=may_change_batches(task, neighbors),
+            is_balanced=any("speed" in entry for entry in neighbors.process.roster.agreed),
         )
         if isinstance(neighbors, Group):
             remedies = remedies._replace(keeps_floor=neighbors.keeps_floor)

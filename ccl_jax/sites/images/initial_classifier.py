@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from ccl_jax.sites.driver import floor
+from ccl_jax.data import floor
 from ccl_jax.training import ridge
 from ccl_jax.training.secure_sums import FEWEST_SITES
 

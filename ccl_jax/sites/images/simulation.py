@@ -108,7 +108,7 @@ class Training(ImageFitter):
     def feed(self) -> Feed:
         feed: Any = super().feed
         if smaller_batches.sizes_of(self.run):
-            feed = smaller_batches.SubsampledFeed(feed, self.run)
+            feed = smaller_batches.subsampled(feed, self.run)
         return feed
 
     @functools.cached_property

@@ -14,7 +14,7 @@ from typing import Any
 from ccl_jax import algorithms, privacy
 from ccl_jax._core.settings import AUTO
 from ccl_jax.algorithms import tree_all_reduce
-from ccl_jax.data import feeds
+from ccl_jax.data import feeds, floor
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import finetuning, pretrained
@@ -24,7 +24,6 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import own_images, protection, run_data
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites import defaults
-from ccl_jax.sites.driver import floor
 from ccl_jax.sites.images import description
 from ccl_jax.training.secure_sums import FEWEST_SITES
 

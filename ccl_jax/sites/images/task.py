@@ -16,6 +16,7 @@ import numpy as np
 
 from ccl_jax import algorithms, privacy, training, trees
 from ccl_jax._core.batch import Batch
+from ccl_jax.data import floor
 from ccl_jax.devices import hosts
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.network import OutlineNetwork
@@ -26,12 +27,13 @@ from ccl_jax.runs.image_fitter import ImageFitter
 from ccl_jax.runs.preparation import Run, precision
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.summary import Trained
-from ccl_jax.sites.driver import bottleneck, fingerprints, floor, recovery, replicas
+from ccl_jax.sites.driver import bottleneck, fingerprints, recovery, replicas
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
 from ccl_jax.sites.images import balanced_weights, scoring, smaller_batches
+from ccl_jax.sites.images.description import sites_of
 from ccl_jax.sites.images.simulation import Training
 from ccl_jax.training import divergence, loop
 from ccl_jax.training.objective import CLASS_WEIGHTS
@@ -142,6 +144,22 @@ class ImageTask(Training, Task):
     def execute(self, train: Train) -> Summary:
         self._train = train
         return trainer.execute_with(self)
+
+    def initial_state(self) -> TrainState:
+        with jax.enable_x64(False), precision(self.run.config):
+            state = self._state_before_start()
+            return self.place(balanced_weights.with_placeholder(state, self.run))
+
+    def resize(self, site_batch_size: int) -> None:
+        sizes = {self._site: site_batch_size}
+        sites = dataclasses.replace(sites_of(self.run), batch_sizes=sizes)
+        self.sites = dataclasses.replace(self.sites, batch_sizes=sizes)
+        data = dataclasses.replace(self.run.data, sites=sites)
+        self.run = dataclasses.replace(self.run.with_seen(self.run.seen), data=data)
+        self.site_batch_size = site_batch_size
+        del self.feed
+        with jax.enable_x64(False), precision(self.run.config):
+            self.compile(self.initial_state())
 
     def start(self, state: TrainState, is_repeated: bool) -> TrainState:
         self.sites = dataclasses.replace(self.sites, repeats_start=is_repeated)

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 
 from ccl_jax import tasks
+from ccl_jax.data import floor
 from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
@@ -14,12 +15,7 @@ from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.runs.trainer import TaskFitter
 from ccl_jax.sites import defaults
 from ccl_jax.sites._transport import frames
-from ccl_jax.sites.driver import (
-    fingerprints,
-    floor,
-    rehearsal,
-    run_identity,
-)
+from ccl_jax.sites.driver import fingerprints, rehearsal, run_identity
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.life import Site

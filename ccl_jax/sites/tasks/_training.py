@@ -9,9 +9,10 @@ import jax
 import numpy as np
 
 from ccl_jax import tasks
+from ccl_jax.data import floor
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.dataset import IMAGE
-from ccl_jax.devices import hosts
+from ccl_jax.devices import environment, hosts
 from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import protection, provenance, task_data
@@ -25,13 +26,7 @@ from ccl_jax.sites.arrays import (
     sum_over_sites,
     train_at_site,
 )
-from ccl_jax.sites.driver import (
-    consent,
-    earlier_results,
-    floor,
-    run_identity,
-    stored_sums,
-)
+from ccl_jax.sites.driver import consent, earlier_results, run_identity, stored_sums
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.tasks import _scores, _setup
 from ccl_jax.sites.tasks._setup import Numbers
@@ -68,6 +63,7 @@ def train(
     Returns:
       The scores, which stay at this site.
     """
+    environment.keep_programs(config.compile_cache)
     config = _setup.with_defaults(config, given, len(connection.entries))
     config, connection = _setup.with_stopping(config, connection)
     directory, number = RunDirectory(config.workdir or ""), connection.site

@@ -1,7 +1,7 @@
 """The training step of the sites in this process, computed for one site's agents at a time."""
 
 import itertools
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -22,6 +22,8 @@ from ccl_jax.trees import map_stacked
 
 PyTree = Any
 Copies = dict[str, PyTree]
+
+_TRIAL_START = 100
 
 
 class Program(NamedTuple):
@@ -128,6 +130,20 @@ class SiteStep:
         self.copies = {site: own_copies for site, (_, _, own_copies) in results.items()}
         state, metrics = _join([result[:2] for result in results.values()])
         return state, jax.device_get(metrics)
+
+    def trial_steps(self, state: TrainState) -> Iterator[np.ndarray]:
+        """Takes steps without data or messages; yields the seconds of each gradient and of the rest."""
+        (site,) = self._exchange.here
+        staged, tables = self._programs[site], self._router.tables(site)
+        assert staged is not None
+        shapes = _item_shapes(self._program, site, len(tables.ids))
+        item = jax.tree.map(lambda x: np.ones(x.shape, x.dtype), shapes)
+        # SOAP's first updates are slower than its later ones.
+        state = _with_counters(state, {k: x + _TRIAL_START for k, x in _counters(state).items()})
+        copies, constants = self.zero_copies()[site], self._program.constants
+        while True:
+            (state, _, copies), seconds = staged.timed(state, copies, tables, constants, item)
+            yield seconds
 
     def with_counters(self, state: TrainState, own: TrainState, steps: int) -> TrainState:
         """Returns `state` with the integers that the optimizer of `own` has after some more steps.

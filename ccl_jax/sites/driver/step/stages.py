@@ -11,11 +11,13 @@ metrics are computed at once, so that no large array is kept for their sake.
 
 import collections
 import itertools
+import time
 from collections.abc import Callable, Generator, Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
 
@@ -129,6 +131,29 @@ class Staged:
                     values.update(zip(call.outvars, results, strict=True))
         self._spares.append({x: values[x] for stage in self._stages for x in stage.recycled})
         return jax.tree.unflatten(self._structure, read(jaxpr.outvars))
+
+    def timed(self, *arguments: PyTree) -> tuple[PyTree, np.ndarray]:
+        """Runs with random answers of the host, because zeros would speed up some optimizers.
+
+        Returns:
+          The result, and the seconds of the stages that read the last argument and of the other stages.
+        """
+        last_argument = set(self._jaxpr.invars[-len(jax.tree.leaves(arguments[-1])) :])
+        running, random, seconds = self.run(*arguments), np.random.default_rng(0), np.zeros(2)
+        answers: Any = None
+        for stage in self._stages:
+            began = time.perf_counter()
+            try:
+                result = running.send(answers)
+            except StopIteration as finished:
+                result = finished.value
+            jax.block_until_ready(result)
+            seconds[int(last_argument.isdisjoint(stage.inputs))] += time.perf_counter() - began
+            answers = [
+                [random.random(x.shape, np.float32).astype(x.dtype) for x in call.params["avals"]]
+                for call in stage.calls
+            ]
+        return result, seconds
 
     def without_host(self, *arguments: PyTree) -> PyTree:
         """Returns the result if the host answers all calls with zeros. JAX can trace this method."""
