@@ -105,7 +105,8 @@ def _count(eqn: core.JaxprEqn) -> int:
         kernel, spec = eqn.invars[1].aval.shape, eqn.params["dimension_numbers"].rhs_spec
         depth = math.prod(kernel) // kernel[spec[0]]
     else:
-        return sum(map(count, jaxprs.nested(eqn)))
+        repeats = eqn.params["length"] if eqn.primitive.name == "scan" else 1
+        return repeats * sum(map(count, jaxprs.nested(eqn)))
     return 2 * depth * math.prod(eqn.outvars[0].aval.shape)
 
 

@@ -6,7 +6,7 @@
 
 P is the number of model parameters, S the size of the class sums (C x F + C numbers for C classes and F
 features), d the number of neighbours of an agent, N the number of agents and R the radius of the graph.
-A round is one message between neighbours for which the step waits. Rounds and traffic are measured by
+A round is one message between neighbours for which the step waits. Rounds and traffic were measured by
 running one step of each method on a small graph. One gradient costs a forward and a backward pass.
 """
 
@@ -52,6 +52,27 @@ class Cost(NamedTuple):
     gradients: str
 
 
+# The results of `measure` for the built-in methods, which would take seconds to trace. A test compares
+# them. A method that is not listed here is measured when it is shown.
+_MEASURED = {
+    Cost(0, 0.0, False, "1"): "isolated",
+    Cost(1, 1.0, False, "1"): "dpa-1g relaysgd",
+    Cost(1, 1.0, True, "1"): (
+        "adagossip adam adamw choco-sgd d2 decentlam dsgd dsgdm dsgdm-n ed edm exact-diffusion extra "
+        "gut led muon nids optax proxskip qg-adam qg-dsgdm qg-dsgdm-ema qg-dsgdm-n qg-dsgdm-n-ema "
+        "qg-gutm sgp simplegt"
+    ),
+    Cost(1, 2.0, True, "1"): "atc-gt beer dsgt k-gt momentum-tracking motef update-tracking",
+    Cost(2, 1.0, False, "1"): "fedavg",
+    Cost(2, 1.03, True, "1 + d"): "comp-cga comp-ngc",
+    Cost(2, 2.0, True, "1"): "aug-dgm demuon dpa",
+    Cost(2, 2.0, True, "1 + d"): "cga ngc",
+    Cost(4, 0.8, False, "1"): "diloco tree-all-reduce",
+    Cost(8, 0.8, False, "1"): "all-reduce",
+}
+COSTS = {name: cost for cost, names in _MEASURED.items() for name in names.split()}
+
+
 def measure(method: Method, topology: Topology) -> Cost:
     """Takes the second step of a method (starts can cost more) on a graph, and reads what was sent."""
     algorithm, network = algorithms.create(method.name), Network(topology)
@@ -77,7 +98,7 @@ def measure(method: Method, topology: Topology) -> Cost:
     sizes = sent.bytes_sent() / topology.mask[0].sum(axis=1) / (4 * _SIZE)
     rounds = int(np.max(np.asarray(sent.rounds)))
     gradients = "1" if algorithm.combine is None else "1 + d"
-    return Cost(rounds, float(sizes.max()), any(received), gradients)
+    return Cost(rounds, round(float(sizes.max()), 2), any(received), gradients)
 
 
 def _measure_if_possible(method: Method) -> Cost | None:
@@ -122,7 +143,7 @@ def _table(kind: str, rows: Mapping[str, Mapping[str, str]]) -> str:
 def _facts(method: Method) -> dict[str, str]:
     """What a method costs and needs, in words."""
     is_asynchronous = method.capabilities is not None and method.capabilities.how == "events"
-    cost = None if is_asynchronous else _measure_if_possible(method)
+    cost = None if is_asynchronous else COSTS.get(method.name) or _measure_if_possible(method)
     if is_asynchronous:
         sends = "to one neighbour at a time"
         costs = {

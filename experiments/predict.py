@@ -26,7 +26,6 @@ from typing import NamedTuple, TextIO
 import jax
 import numpy as np
 from absl import flags
-from sklearn.metrics import confusion_matrix
 
 from ccl_jax import plots
 from ccl_jax._core import tables
@@ -130,8 +129,9 @@ def report(run: LoadedRun, images: Shown, found: Predictions, whose: str) -> str
 
 def confusion(run: LoadedRun, images: Shown, found: Predictions) -> np.ndarray:
     """`[classes, classes]` numbers of images, by true and by predicted class."""
-    every = range(run.dataset.num_classes)
-    return confusion_matrix(images.labels[found.seen], found.classes[found.seen], labels=every)
+    counts = np.zeros((run.dataset.num_classes, run.dataset.num_classes), int)
+    np.add.at(counts, (images.labels[found.seen], found.classes[found.seen]), 1)
+    return counts
 
 
 def surest_mistakes(run: LoadedRun, images: Shown, found: Predictions) -> list[plots.Mistake]:

@@ -1,6 +1,10 @@
 """Tables of times, from the files that experiments.benchmark writes."""
 
+from collections.abc import Sequence
+from typing import Any
+
 import numpy as np
+from scipy.stats import gmean
 
 from experiments._tables import sources
 from experiments.study.outcome import Table, as_table
@@ -37,6 +41,28 @@ def steps(path: str, dtype: str = "float32") -> Table:
     return as_table(rows)
 
 
+def own_models(path: str) -> Table:
+    """Returns the ratios of users' models on each number of cores, and their geometric means."""
+    lines = sources.read(path)
+    rows: dict[str, dict[str, str]] = {}
+    means = {"model: agents, batch, width": "geometric mean"}
+    for cores in sorted({line["cores"] for line in lines}):
+        own = [line for line in lines if line["cores"] == cores]
+        where = "1 core" if cores == 1 else f"{cores} cores"
+        for line in own:
+            name = "{model}: {agents}, {batch_size}, {width}".format_map(line)
+            row = rows.setdefault(name, {"model: agents, batch, width": name})
+            row[f"PyTorch, {where}"] = f"{line['torch_ms']:.1f}"
+            row[f"step, {where}"] = f"{line['ratio']:.2f}"
+            row[f"task, {where}"] = f"{line['task_ms'] / line['torch_ms']:.2f}"
+            if cores == 1:
+                row["peak"] = f"{line['share_of_peak']:.0%}"
+        means[f"step, {where}"] = f"{gmean([x['ratio'] for x in own]):.2f}"
+        means[f"task, {where}"] = f"{gmean([x['task_ms'] / x['torch_ms'] for x in own]):.2f}"
+    headings = list(next(iter(rows.values())))
+    return headings, [[row.get(x, "") for x in headings] for row in [*rows.values(), means]]
+
+
 def neighbors(path: str) -> Table:
     """Returns the time per step of CCL and of its variant, relative to that of QG-DSGDm-N."""
     headings = {"ccl": "CCL", "ccl-1": "one neighbour"}
@@ -51,3 +77,18 @@ def neighbors(path: str) -> Table:
         elif heading := headings.get(line.get("method")):
             rows[graph][f"{heading} (ratio)"] = f"{line['ratio_to_qg']:.2f}"
     return as_table(list(rows.values()))
+
+
+def features(lines: Sequence[dict[str, Any]]) -> Table:
+    """Returns the CPU seconds of each feature and size."""
+    rows = []
+    for line in lines:
+        size = f"{line['size']:,} {line['unit']}" if line.get("size") else ""
+        size = f"skipped: {line['skipped']}" if "skipped" in line else size
+        row = {"feature": line["feature"], "size": size}
+        for kind in ("first", "command", "function", "peer"):
+            row[kind] = f"{line[kind]['cpu']:.2f}" if kind in line else ""
+        if training := line.get("seconds_training"):  # Runs report wall time.
+            training *= line["command"]["cpu"] / line["command"]["wall"]
+        rows.append(row | {"steps": f"{training:.2f}" if training else ""})
+    return as_table(rows)

@@ -111,6 +111,7 @@ def measure(size: Size, rounds: int) -> dict[str, list[float]]:
 
 def main() -> None:
     """Prints the median time of each variant, and its ratio to AdamW in each round."""
+    memory.share_main_heap()
     memory.keep_freed()  # Page faults would add the same time to all variants, and lower the ratios.
     times = measure(Size(), rounds=3)
     print(machine.cpu_name())

@@ -18,10 +18,11 @@ Other modes:
                    convolutions would take at the rate of a large matrix product
     --whole        times complete CCL runs with an empty and a filled compilation cache; with --scaling,
                    for 16 to 1000 agents
+    --features     times each feature's command and function, at a usual size and at ten times that size
     --compile_for  compiles a step for an accelerator without needing one, such as tpu:v5e:2x4 (pip
                    install 'jax[tpu]') or gpu:h100:8 (pip install 'jax[cuda12]'), and reports memory,
                    collectives and estimated TPU cycles; the default method is CCL on QG-DSGDm-N
-    --table        runs all measurements for one table of docs/benchmark.md
+    --table        runs all measurements for one table of the benchmark
 """
 
 import importlib.util
@@ -44,6 +45,7 @@ from experiments._support import commands, machine, workload
 from experiments._support.commands import FlagValues
 from experiments._support.workload import CCL, METHODS, STEP, Program
 from experiments.benchmark import compiled, profile, record, whole
+from experiments.benchmark.features import timing
 
 FIRST_SCALE = 8
 
@@ -51,7 +53,7 @@ FIRST_SCALE = 8
 # by up to 0.4%, and the two libraries round at different places.
 _TOLERANCES = {"float32": 1e-4, "bfloat16": 0.01}
 
-# Tables of docs/benchmark.md that take several measurements, by the flags of each.
+# Tables that take several measurements, by the flags of each.
 TABLES = {
     "steps": (
         "--model=lenet5 --repeats=15",
@@ -118,7 +120,9 @@ def define_flags() -> flags.FlagValues:
     flags.DEFINE_float("memory_gb", None, text, **here)
     flags.DEFINE_bool("whole", False, "time complete runs, including start-up", **here)
     flags.DEFINE_string("data_dir", None, "with --whole: Fashion-MNIST directory", **here)
-    flags.DEFINE_enum("table", None, list(TABLES), "table of docs/benchmark.md to measure", **here)
+    text = f"time these features, or all: {', '.join(timing.FEATURES)}"
+    flags.DEFINE_list("features", None, text, **here)
+    flags.DEFINE_enum("table", None, list(TABLES), "table to measure", **here)
     flags.DEFINE_string("output", "runs/benchmark.jsonl", "JSON Lines file to append to", **here)
     cli.define_settings(values, Config(), ["cross_neighbors"])
     only_compiled = [name for name in compiled.SETTINGS if name not in values]
@@ -331,6 +335,7 @@ def title(run: Run) -> str:
 # Each kind of measurement, and the flags that it takes beside its own and --output.
 _KINDS: dict[str, tuple[Callable[[flags.FlagValues, Config], None], tuple[str, ...]]] = {
     "table": (make_table, ()),
+    "features": (lambda values, _: timing.measure_all(values), ()),
     "whole": (lambda values, _: whole.measure_all(values), ("data_dir", "scaling")),
     "compile_for": (compiled.compile_for, (*_STEP, *compiled.SETTINGS, "classes", "memory_gb")),
     "profile": (show_profiles, (*_STEP, "steps")),

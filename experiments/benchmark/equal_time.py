@@ -1,4 +1,4 @@
-"""Measures the `seconds_per_step` of the study `equal_time_rivals`.
+"""Measures the `seconds_per_step` of the studies `equal_time_rivals` and `slow_agents`.
 
     taskset -c 0 python -m experiments.benchmark.equal_time step_times.json
 
@@ -48,6 +48,10 @@ _SMALL_BATCH = 8
 FIRST_STEPS = "extra time of the recommended preset's first steps"
 # SOAP's intervals have reached their full length by then.
 _FIRST_STEP_COUNT = 120
+
+SMALL_FACTORS = "extra time per step of the preset with small factors, compared with Muon"
+# About the length of its runs.
+_SMALL_FACTOR_STEPS = 280
 
 
 def own_step(config: Config) -> Config:
@@ -127,6 +131,24 @@ def measure_first_steps(results: dict[str, dict[str, float]]) -> dict[str, float
     return {"seconds": round(extra_steps * results[name_of(step)]["seconds_per_step"], 2)}
 
 
+def measure_small_factors() -> dict[str, float]:
+    """Returns the modelled seconds by which a step with small factors exceeds Muon's, on average."""
+    configs = [job.config for job in catalogue.load("slow_agents", "cifar10").tuning_jobs()]
+    programs = [_program(_REFERENCE)]
+    for option in ("max_precond_dim=64", "optimizer=muon"):
+        step = own_step(next(x for x in configs if option in x.hparam))
+        programs.append(_program(step.replace(batch_size=_SMALL_BATCH)))
+    for program in programs:
+        program.run(1)
+    ratios = []
+    for _ in range(3 * _ROUNDS):
+        for program in programs:
+            program.restart()
+        reference, soap, muon = (_processor_seconds(x, _SMALL_FACTOR_STEPS) for x in programs)
+        ratios.append((soap - muon) / reference)
+    return {"seconds": round(REFERENCE_SECONDS * float(np.median(ratios)), 4)}
+
+
 def _processor_seconds(program: workload.Program, steps: int) -> float:
     start = time.process_time()
     program.run(steps)
@@ -134,9 +156,10 @@ def _processor_seconds(program: workload.Program, steps: int) -> float:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Times the steps of the study equal_time_rivals.")
+    parser = argparse.ArgumentParser(description="Times the steps of the studies at equal time.")
     parser.add_argument("file", type=Path, help="the JSON file to write")
     file = parser.parse_args().file
     step_times = measure()
     step_times[FIRST_STEPS] = measure_first_steps(step_times)
+    step_times[SMALL_FACTORS] = measure_small_factors()
     file.write_text(json.dumps(step_times, indent=1) + "\n")

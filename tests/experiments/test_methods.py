@@ -11,7 +11,12 @@ from experiments import methods, settings
 from tests.support.messages import assert_mentions
 
 
-@pytest.mark.slow
+def test_the_stored_costs_are_the_measured_ones():
+    for name, cost in methods.COSTS.items():
+        method = algorithms.get(name)
+        assert methods.measure(method, methods.fitting_graph(method)) == cost, name
+
+
 def test_the_table_lists_every_method_and_feature_loss(capsys):
     assert methods.main(["methods"]) == 0
     text = capsys.readouterr().out
@@ -59,6 +64,11 @@ def test_the_table_lists_every_method_and_feature_loss(capsys):
         "prototype": ["0", "S d", "S", "none"],
     }
     assert all(losses.get(name).reference in text for name in losses.REGISTRY)
+
+
+def test_listing_a_method_with_a_stored_cost_traces_nothing(monkeypatch):
+    monkeypatch.setattr(methods, "measure", lambda method, _: pytest.fail(method.name))
+    assert "1.03 P d" in methods.table([algorithms.get(name) for name in methods.COSTS])
 
 
 def test_one_method_in_detail(capsys):

@@ -49,7 +49,7 @@ def rows(path) -> list[dict[str, str]]:
 @pytest.mark.slow
 def test_a_full_disk_leaves_the_table_that_was_there(trained, tmp_path, monkeypatch):
     # Half a line, and then an OSError.
-    full = lambda file, *_: file.write("half") and tmp_path.read_text()
+    full = lambda file, *_: (file.write("half"), tmp_path.read_text())
     (tmp_path / "a.csv").write_text("before")
     monkeypatch.setattr(predict, "write_csv", full)
     assert run(trained, f"--output={tmp_path}/a.csv") == 1

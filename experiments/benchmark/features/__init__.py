@@ -1,0 +1,1 @@
+"""The time of each feature, through its command and its function, at two sizes."""

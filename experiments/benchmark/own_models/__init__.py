@@ -1,0 +1,1 @@
+"""Times models that a user writes, compared with PyTorch."""
