@@ -104,10 +104,10 @@ def _print_step_times(
         "compression. With SOAP and small batches, these can take most of a step."
     )
     hosts.tell(
-        "If the column 'computing' is close to 100%, Muon can be more accurate than SOAP in the same "
-        "time. To try it, pass these flags to a training command such as experiments.cifar10:\n"
-        "  --algorithm=tree-all-reduce --hparam=optimizer=muon --lr=0.05 --schedule=late-decay "
-        "--warmup_epochs=1"
+        "If some agents are much slower than others, use smaller batches there, and Muon, whose update "
+        "is cheaper than SOAP's. Pass these flags to a training command such as experiments.cifar10:\n"
+        "  --site_batch_size=auto --algorithm=tree-all-reduce --hparam=optimizer=muon --lr=0.05 "
+        "--schedule=late-decay --warmup_epochs=1"
     )
     hosts.note("Training follows. If you need only these times, press Ctrl-C.")
 
