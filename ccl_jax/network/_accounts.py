@@ -63,8 +63,11 @@ class Accounts:
         return bool(self._columns)
 
     def compute(self) -> None:
-        """Records the computation of the step."""
+        """Records the computation of the step, with the messages that replace a part of it."""
         self._operations.append(_timeline.Compute())
+        if (forwarding := self._network.forwarding) is not None:
+            self._enter(forwarding.size, jnp.asarray(forwarding.messages, jnp.int32)[self._ids])
+            self._now = self._now + forwarding.rounds
 
     def send(self, name: str, size: int, sent: jax.Array, lost: jax.Array, after_mix: bool) -> None:
         """Counts a message to the neighbours."""

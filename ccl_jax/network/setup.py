@@ -46,6 +46,20 @@ class TalkSettings:
     )
 
 
+class Forwarding(NamedTuple):
+    """The messages that bring slow agents the updated model; see `training.delegation`.
+
+    Attributes:
+      size: The bytes of a message.
+      messages: `[agents]`, the number that each agent sends in a step.
+      rounds: The number of messages that follow each other.
+    """
+
+    size: int
+    messages: np.ndarray
+    rounds: int
+
+
 class Setup(TalkSettings):
     """The settings that a `Round` reads. `Network` documents them, and adds the rounds."""
 
@@ -90,6 +104,7 @@ class Setup(TalkSettings):
         self.sites = sites
         self.schedule = device_blocks.make_schedule(topology, devices, sites)
         self.speeds = speeds
+        self.forwarding: Forwarding | None = None
         self.rates = None if speeds is None else speeds.for_agents(topology.agents)
         if self.rates is not None:
             self.rates.check_links(topology.sparse.outgoing.pairs.tolist())
@@ -130,6 +145,14 @@ class Setup(TalkSettings):
         """The same on one device; enough to learn shapes from."""
         other = copy.copy(self)
         other.schedule = device_blocks.make_schedule(self.topology, 1)
+        return other
+
+    def balanced(self, seconds_per_step: np.ndarray, forwarding: Forwarding | None) -> Self:
+        """Returns a copy with other times per step, which include the time of the `forwarding`."""
+        assert self.speeds is not None
+        other = copy.copy(self)
+        other.speeds = dataclasses.replace(self.speeds, seconds_per_step=seconds_per_step)
+        other.rates, other.forwarding = other.speeds.for_agents(self.topology.agents), forwarding
         return other
 
     @property

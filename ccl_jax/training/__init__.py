@@ -11,6 +11,7 @@ evaluation, scorer                            evaluate many image models, or one
 scores, class_metrics, metrics                the metrics, and how they are pooled
 evaluated_weights, merge, final_gossip        the weights that are evaluated and returned
 recipe                                        the recommended optimizer and schedule
+delegation                                    which slow agents skip the optimizer's update
 default_rate                                  the gossip rate for a graph and a compressor
 divergence, known_problems                    explanations of failures, and warnings
 """

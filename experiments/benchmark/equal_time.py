@@ -49,10 +49,6 @@ FIRST_STEPS = "extra time of the recommended preset's first steps"
 # SOAP's intervals have reached their full length by then.
 _FIRST_STEP_COUNT = 120
 
-SMALL_FACTORS = "extra time per step of the preset with small factors, compared with Muon"
-# About the length of its runs.
-_SMALL_FACTOR_STEPS = 280
-
 
 def own_step(config: Config) -> Config:
     """Returns the settings that determine an agent's computation in a run."""
@@ -131,24 +127,6 @@ def measure_first_steps(results: dict[str, dict[str, float]]) -> dict[str, float
     return {"seconds": round(extra_steps * results[name_of(step)]["seconds_per_step"], 2)}
 
 
-def measure_small_factors() -> dict[str, float]:
-    """Returns the modelled seconds by which a step with small factors exceeds Muon's, on average."""
-    configs = [job.config for job in catalogue.load("slow_agents", "cifar10").tuning_jobs()]
-    programs = [_program(_REFERENCE)]
-    for option in ("max_precond_dim=64", "optimizer=muon"):
-        step = own_step(next(x for x in configs if option in x.hparam))
-        programs.append(_program(step.replace(batch_size=_SMALL_BATCH)))
-    for program in programs:
-        program.run(1)
-    ratios = []
-    for _ in range(3 * _ROUNDS):
-        for program in programs:
-            program.restart()
-        reference, soap, muon = (_processor_seconds(x, _SMALL_FACTOR_STEPS) for x in programs)
-        ratios.append((soap - muon) / reference)
-    return {"seconds": round(REFERENCE_SECONDS * float(np.median(ratios)), 4)}
-
-
 def _processor_seconds(program: workload.Program, steps: int) -> float:
     start = time.process_time()
     program.run(steps)
@@ -161,5 +139,4 @@ if __name__ == "__main__":
     file = parser.parse_args().file
     step_times = measure()
     step_times[FIRST_STEPS] = measure_first_steps(step_times)
-    step_times[SMALL_FACTORS] = measure_small_factors()
     file.write_text(json.dumps(step_times, indent=1) + "\n")

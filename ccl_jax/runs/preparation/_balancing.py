@@ -1,44 +1,92 @@
-"""Gives the slow agents of a simulated run smaller batches, for --site_batch_size=auto."""
+"""Reduces the work of the slow agents in a simulated run, for --site_batch_size=auto."""
 
 import dataclasses
 
 import numpy as np
 
-from ccl_jax import trees
+from ccl_jax import algorithms, models, trees
 from ccl_jax.data import floor, site_batches
-from ccl_jax.runs.preparation import _parts, _speeds, feeding
+from ccl_jax.network.setup import Forwarding
+from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import feeding
 from ccl_jax.runs.preparation._run import Run
 from ccl_jax.runs.preparation.run_data import Data
-from ccl_jax.training import gradient_noise
+from ccl_jax.training import delegation, gradient_noise
+
+# An update of ResNet-8 takes as long as the gradients of so many images, according to
+# experiments/results/equal_time/step_times.json.
+_UPDATE_IN_EXAMPLES = {"soap": 44, "muon": 10}
+_OTHER_UPDATES = 3
 
 
 def apply(run: Run) -> Run:
     """Returns the run with each agent's batch size and modelled time, and with a note on them."""
-    config, whole = run.config, run.data.padded_batch_size
+    config, whole, rates = run.config, run.data.padded_batch_size, run.network.rates
     if config.site_batch_size is None:
         return run
     if run.privacy is not None:
         return _with_note(run, "keeps whole batches, because privacy depends on their sampling")
-    sizes, share = _choose(run), _speeds.optimizer_share(config)
-    assumption = f"It assumes --optimizer_share={share:g}"
-    if config.optimizer_share is None:
-        assumption += ", as measured with ResNet-8. Pass the share of your model"
+    assert rates is not None
+    share = _optimizer_share(config)
+    gradient = (1 - share) * rates.seconds_per_step
+    fixed, forwarding = _delegate(run, share * rates.seconds_per_step)
+    sizes = _choose(run, gradient, fixed)
+    data = dataclasses.replace(run.data, agent_batch_sizes=tuple(sizes))
     if min(sizes) == whole:
         reason = "the times and the minimum of masked sums" if config.secure_sums else "the times"
-        return _with_note(run, f"keeps whole batches, given {reason}. {assumption}")
-    data = dataclasses.replace(run.data, agent_batch_sizes=tuple(sizes))
-    if not _keeps_objective(run, data):
-        return _with_note(
-            run, "keeps whole batches, because smaller ones would change the objective"
+        data, note = run.data, f"keeps whole batches, given {reason}"
+    elif not _keeps_objective(run, data):
+        data, note = (
+            run.data,
+            "keeps whole batches, because smaller ones would change the objective",
         )
-    network, _, _ = _parts.make_parts(
-        config, run.objects, steps=data.steps_per_epoch, blocks=run.plan.blocks, data=data
-    )
-    run = dataclasses.replace(run, data=data, network=network)
-    return _with_note(run, f"gives the agents batches of {min(sizes)} to {whole}. {assumption}")
+    else:
+        gradient = gradient * sizes / whole
+        note = f"gives the agents batches of {min(sizes)} to {whole}"
+    if forwarding is not None:
+        note += (
+            f". Neighbours compute the optimizer's update for {forwarding.messages.sum()} of them"
+        )
+    note += f". It assumes --optimizer_share={share:g}"
+    if config.optimizer_share is None:
+        note += ", as measured with ResNet-8. Pass the share of your model"
+    network = run.network.balanced((gradient + fixed).round(9), forwarding)
+    return _with_note(dataclasses.replace(run, data=data, network=network), note)
 
 
-def _choose(run: Run) -> list[int]:
+def _optimizer_share(config: Config) -> float:
+    """Returns the share of `seconds_per_step` that does not depend on the batch."""
+    if config.optimizer_share is not None:
+        return config.optimizer_share
+    optimizer = config.hyperparameters().get("optimizer", config.algorithm)
+    examples = _UPDATE_IN_EXAMPLES.get(optimizer, _OTHER_UPDATES)
+    return round(examples / (examples + config.batch_size), 2)
+
+
+def _delegate(run: Run, update_seconds: np.ndarray) -> tuple[np.ndarray, Forwarding | None]:
+    """Returns each agent's time from the total to the new model, and the messages that it includes."""
+    network, rates = run.network, run.network.rates
+    if rates is None or not delegation.is_possible(algorithms.get(run.config.algorithm), network):
+        return update_seconds, None
+    if run.task is None:
+        params, _ = models.shapes(run.model, run.dataset.image_shape)
+    else:
+        params, _ = run.task.trainable(run.task.initial.variables)
+    size = delegation.bytes_per_step(params, lead=0)
+    links = [
+        (a, b, rates.latency_seconds(a, b) + rates.transfer_seconds(a, b, size))
+        for a, b in network.topology.sparse.outgoing.pairs.tolist()
+        if a != b
+    ]
+    plan = delegation.plan(dict(enumerate(update_seconds.tolist())), links)
+    if not plan.sources:
+        return update_seconds, None
+    messages = np.bincount(list(plan.sources.values()), minlength=len(update_seconds))
+    forwarding = Forwarding(size, messages, rounds=max(plan.depths.values()))
+    return np.array(list(plan.seconds.values())), forwarding
+
+
+def _choose(run: Run, gradient_seconds: np.ndarray, fixed_seconds: np.ndarray) -> list[int]:
     data, whole = run.data, run.data.padded_batch_size
     due = np.minimum(data.partition.sizes, whole).tolist()
     if data.fixed_steps is None:
@@ -47,8 +95,7 @@ def _choose(run: Run) -> list[int]:
     def suffices(sizes: list[int]) -> bool:
         return not run.config.secure_sums or floor.holds(np.minimum(due, sizes).tolist())
 
-    seconds = _speeds.gradient_and_fixed_seconds(run.config)
-    return site_batches.balanced_sizes(whole, *seconds, suffices)
+    return site_batches.balanced_sizes(whole, gradient_seconds, fixed_seconds, suffices)
 
 
 def _keeps_objective(run: Run, data: Data) -> bool:

@@ -1,4 +1,4 @@
-"""The speeds of a run, for its agents' batch sizes and for the clients that its table of links names."""
+"""The speeds of a run, with the names in its table of links matched to the clients of its data."""
 
 import dataclasses
 from typing import Any
@@ -11,27 +11,6 @@ from ccl_jax.runs.preparation.run_data import Data
 
 _BY_NAME = ("users", "sites")
 
-# An update of ResNet-8 takes as long as the gradients of so many images, according to
-# experiments/results/equal_time/step_times.json.
-_UPDATE_IN_EXAMPLES = {"soap": 44, "muon": 10}
-_OTHER_UPDATES = 3
-
-
-def optimizer_share(config: Config) -> float:
-    """Returns the share of `seconds_per_step` that does not depend on the batch."""
-    if config.optimizer_share is not None:
-        return config.optimizer_share
-    optimizer = config.hyperparameters().get("optimizer", config.algorithm)
-    examples = _UPDATE_IN_EXAMPLES.get(optimizer, _OTHER_UPDATES)
-    return round(examples / (examples + config.batch_size), 2)
-
-
-def gradient_and_fixed_seconds(config: Config) -> tuple[np.ndarray, np.ndarray]:
-    """Divides each agent's `seconds_per_step` into the gradient of a whole batch and the rest."""
-    seconds = Speeds(config.seconds_per_step or 0).for_agents(config.agents).seconds_per_step
-    fixed = optimizer_share(config) * seconds
-    return seconds - fixed, fixed
-
 
 def may_name_clients(config: Config) -> bool:
     """Returns whether a run has a table of links whose meaning may depend on its data."""
@@ -42,10 +21,6 @@ def may_name_clients(config: Config) -> bool:
 def of(config: Config, data: Data | None) -> Speeds | None:
     """Returns the speeds. Without the data, a table that may need them is only checked for its form."""
     speeds = config.speeds()
-    if speeds is not None and data is not None and data.agent_batch_sizes:
-        gradient, fixed = gradient_and_fixed_seconds(config)
-        seconds = fixed + gradient * data.agent_batch_sizes / data.padded_batch_size
-        speeds = dataclasses.replace(speeds, seconds_per_step=seconds.round(9))
     if not may_name_clients(config):
         return speeds
     assert speeds is not None and isinstance(config.latency_ms, str)

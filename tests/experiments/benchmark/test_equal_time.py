@@ -47,22 +47,13 @@ def test_the_preset_is_also_charged_for_its_first_steps(network):
 def test_a_smaller_batch_shortens_only_the_measured_time_of_the_gradient():
     study = catalogue.load("slow_agents", "cifar10")
     records = reuse.check(study, sources.RESULTS).known
-    jobs = {job.method: job for job in study.tuning_jobs()}
-
-    def measured_parts(method, extra=0):
-        config = jobs[method].config
+    for job in study.tuning_jobs():
+        config = job.config
         whole, small = measured_seconds(config), measured_seconds(config.replace(batch_size=8))
         gradient = (whole - small) * config.batch_size / (config.batch_size - 8)
-        return np.array([gradient, whole - gradient + extra])
-
-    steps = records[jobs[PRESET].identity]["summary"]["steps"]
-    first_steps = MEASURED[equal_time.FIRST_STEPS]["seconds"] / steps
-    small_factors = MEASURED[equal_time.SMALL_FACTORS]["seconds"]
-    expected = {
-        PRESET: measured_parts(PRESET, first_steps),
-        "preset, small factors": measured_parts("exact (Muon)", small_factors),
-        "exact (Muon)": measured_parts("exact (Muon)"),
-    }
-    for method, job in jobs.items():
-        shares = np.array([1 - job.config.optimizer_share, job.config.optimizer_share])
-        assert shares * charged_seconds(job.config) == pytest.approx(expected[method], rel=0.01)
+        fixed = whole - gradient
+        if job.method == PRESET:
+            steps = records[job.identity]["summary"]["steps"]
+            fixed += MEASURED[equal_time.FIRST_STEPS]["seconds"] / steps
+        shares = np.array([1 - config.optimizer_share, config.optimizer_share])
+        assert shares * charged_seconds(config) == pytest.approx([gradient, fixed], rel=0.01)
