@@ -254,6 +254,8 @@ def with_epoch_steps(run: Run, steps: Fraction) -> Run:
     network, objective, schedule = _parts.make_parts(
         config, objects, run.objective.num_classes, steps, run.plan.blocks, data=run.data
     )
+    if config.site_batch_size and run.network.rates is not None:
+        network = network.balanced(run.network.rates.seconds_per_step, run.network.forwarding)
     algorithm, data = _small_agents.make_algorithm(config, objects, run.data, steps)
     warmup_steps = objective.lambda_warmup_steps
     return dataclasses.replace(
