@@ -1,8 +1,9 @@
 """Decides which slow agents receive the updated model from a neighbour instead of computing it.
 
 With exact averages, all agents apply the same optimizer to the same gradient. SOAP's update can take a
-slow agent much longer than its gradient, and no batch size shortens it. With --site_batch_size=auto, such
-an agent therefore *follows* the neighbour from which it gets the result soonest. The models stay the same.
+slow agent much longer than its gradient, and no batch size shortens it. With --site_batch_size=auto,
+such an agent therefore *follows* the neighbour from which it gets the result soonest. This does not
+change the models.
 """
 
 from collections.abc import Iterable, Mapping

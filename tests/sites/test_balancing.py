@@ -5,6 +5,7 @@ import shutil
 import time
 
 import jax
+import networkx as nx
 import numpy as np
 import optax
 import pytest
@@ -51,8 +52,8 @@ def stored_sizes(folder, names="abc"):
     return [RunDirectory(folder / x).read_json("site.json")["site_batch_size"] for x in names]
 
 
-def entry(gradient, fixed=0.0, *, balances=True, size=32, min_sites=0, agents=1):
-    speed = balancing.Speed(gradient, fixed, size, size * agents, min_sites)
+def entry(gradient, fixed=0.0, *, balances=True, size=32, min_sites=0, agents=1, follow=0.0):
+    speed = balancing.Speed(gradient, fixed, size, size * agents, min_sites, follow)
     return {"balances": balances, "speed": speed._asdict(), "facts": {"agents": agents}}
 
 
@@ -64,6 +65,8 @@ def entry(gradient, fixed=0.0, *, balances=True, size=32, min_sites=0, agents=1)
         ([entry(1.0), entry(8.0), entry(4.0)], [32, 4, 8]),
         # The optimizer leaves 0.5 of 1.25 seconds for the gradient.
         ([entry(1.0, 0.25), entry(4.0, 0.75)], [32, 4]),
+        # A follower waits 0.25 seconds for the update, and 0.25 for its transfer.
+        ([entry(1.0, 0.25), entry(4.0, 2.0, follow=0.25)], [32, 6]),
         ([entry(1.0, balances=False), entry(8.0)], [32, 4]),
         # A site that keeps its batch sets the pace, but not if a smaller batch makes it the fastest.
         ([entry(1.0), entry(8.0), entry(4.0, balances=False)], [32, 16, 32]),
@@ -76,7 +79,7 @@ def entry(gradient, fixed=0.0, *, balances=True, size=32, min_sites=0, agents=1)
     ],
 )
 def test_sizes(roster, expected):
-    assert balancing.sizes(roster, 32) == expected
+    assert balancing.sizes(roster, nx.path_graph(len(roster)), 32) == expected
 
 
 @pytest.mark.parametrize("change", [{"fixed_seconds": -1.0}, {"batch_size": "8"}, {"more": 1}])

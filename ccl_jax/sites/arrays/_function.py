@@ -174,7 +174,9 @@ def train_at_site(
         objective. The size can change when the run resumes, if the method can continue without a lost
         site. A private step does not support it. With "auto", the sites time their steps before a new
         run begins, and this site takes a smaller training batch if it is slow. It keeps the whole batch
-        if the step is private, or if a smaller one would change the objective.
+        if the step is private, or if a smaller one would change the objective. With uncompressed
+        "tree-all-reduce", a slow site may also receive the updated model from a neighbour. The optimizer
+        state that its `on_step` sees is then some steps old.
       proxy: The HTTP proxy through which this site dials its neighbours, as "http://HOST:PORT" or
         "http://USER:PASSWORD@HOST:PORT". The password is sent only to the proxy.
       trust_peers: Whether this site accepts that the others could reconstruct its examples. Gossip,

@@ -36,7 +36,7 @@ from ccl_jax.sites.driver.step import secure_sums, sweeps
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
-from ccl_jax.training import divergence
+from ccl_jax.training import delegation, divergence
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.state import TrainState
@@ -84,6 +84,7 @@ class ArrayTask(Task):
         self.batch_size = data.example.mask.shape[1]
         self._compile()
         self.tolerates_loss = recovery.tolerates_loss(parts.method, parts.hyperparameters, network)
+        self.may_delegate = delegation.is_possible(parts.method, network)
         self.is_private = parts.objective.privacy is not None
         remedies = bottleneck.remedies_of(
             parts.method, parts.hyperparameters, network, parts.objective, parts.choices.compression

@@ -5,6 +5,7 @@ A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
   connection, site_log   how a site reaches the others, and its log file
   life                   the phases of a run: `start`, `training` and `ending`
   balancing              the batch sizes with which all sites take the same time
+  following              slow sites that receive the updated model from a neighbour
   rehearsal              the start without training, for --check
   run_identity           ties a directory and its data to one run
   fingerprints           shows that all sites train the same model in the same way

@@ -1,4 +1,4 @@
-"""Chooses the batch sizes of real sites from their speeds, for --site_batch_size=auto.
+"""Chooses the batch sizes and followers of real sites from their speeds, for --site_batch_size=auto.
 
 If any site asks for it, all sites time their compiled steps before the run begins, and add the times to
 their entries of the roster. The sizes follow from the agreed roster, so they never change, and a site
@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import networkx as nx
 import numpy as np
 
 from ccl_jax.data import floor, site_batches
@@ -16,12 +17,17 @@ from ccl_jax.sites._transport import frames
 from ccl_jax.sites.driver import bottleneck
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.task import Task
+from ccl_jax.training import delegation, evaluated_weights
+from ccl_jax.training.state import TrainState
 
 # A round outlasts the pauses of a throttled process, and the median ignores two disturbed rounds.
 _ROUNDS, _ROUND_SECONDS = 5, 0.3
 
 # On a busy machine, the times of equal sites have differed by a factor of 1.6.
 _NOISE_FACTOR = 2
+
+# The links are not measured, so a site follows another only if that pays at 100 Mbit/s.
+_ASSUMED_BYTES_PER_SECOND = 100e6 / 8
 
 Roster = Sequence[Mapping[str, Any]]
 
@@ -35,6 +41,7 @@ class Speed(NamedTuple):
       batch_size: The length of the batches that it has timed.
       per_step: That of its `Contribution`.
       min_sites: The smallest group for which it requires the floor of masked totals, or 0 for none.
+      follow_seconds: The time in which it could receive an update instead, or 0 if it cannot follow.
     """
 
     gradient_seconds: float
@@ -42,6 +49,7 @@ class Speed(NamedTuple):
     batch_size: int
     per_step: int
     min_sites: int
+    follow_seconds: float = 0.0
 
     @property
     def seconds(self) -> float:
@@ -51,13 +59,24 @@ class Speed(NamedTuple):
 
 def is_valid_speed(value: Any) -> bool:
     """Whether a value from another site has the fields of a `Speed`."""
-    types = dict(zip(Speed._fields, (float, float, int, int, int), strict=True))
+    types = dict(zip(Speed._fields, (float, float, int, int, int, float), strict=True))
     return frames.has_fields(value, types) and all(0 <= x < 2**31 for x in value.values())
+
+
+def may_follow(task: Task, state: TrainState) -> bool:
+    """Whether sites may skip updates. A schedule-free optimizer needs its state for evaluations."""
+    optimizer = evaluated_weights.named(state.algorithm)
+    return task.may_delegate and not evaluated_weights.is_schedule_free(optimizer)
 
 
 def measure(task: Task, connection: Connection) -> Speed:
     """Times the step of this site."""
-    steps = task.step.trial_steps(task.initial_state())
+    state, follow_seconds = task.initial_state(), 0.0
+    if may_follow(task, state):
+        size = delegation.bytes_per_step(state.params, lead=1)
+        follow_seconds = bottleneck.NOTABLE_SECONDS + size / _ASSUMED_BYTES_PER_SECOND
+    steps = task.step.trial_steps(state)
+    del state  # Its memory is freed after the first step.
     next(steps)  # The first step allocates memory, and may initialize the optimizer.
     rounds = []
     for _ in range(_ROUNDS):
@@ -68,20 +87,31 @@ def measure(task: Task, connection: Connection) -> Speed:
     gradient, fixed = np.median(rounds, axis=0).round(6).tolist()
     has_floor = connection.secure_sums and not connection.trusts_peers
     min_sites = int(connection.min_sites or len(connection.entries)) if has_floor else 0
-    return Speed(gradient, fixed, task.site_batch_size, task.contribution(0).per_step, min_sites)
+    per_step = task.contribution(0).per_step
+    return Speed(gradient, fixed, task.site_batch_size, per_step, min_sites, follow_seconds)
 
 
-def sizes(roster: Roster, batch_size: int) -> list[int]:
+def plan(roster: Roster, members: nx.Graph) -> delegation.Plan:
+    """Returns which slow members follow which neighbours."""
+    if not roster or not all("speed" in entry for entry in roster):
+        return delegation.plan(dict.fromkeys(members, 0.0), [])
+    speeds, slow = [Speed(**entry["speed"]) for entry in roster], _slow_sites(roster)
+    links = [
+        (source, site, speeds[site].follow_seconds)
+        for source, site in members.to_directed().edges
+        if site in slow and speeds[site].follow_seconds
+    ]
+    return delegation.plan({site: speeds[site].fixed_seconds for site in members}, links)
+
+
+def sizes(roster: Roster, graph: nx.Graph, batch_size: int) -> list[int]:
     """Returns the size of each site that has asked for one, and `batch_size` for the others."""
     speeds = [Speed(**entry["speed"]) for entry in roster]
-    fastest = min((x.seconds for x in speeds if x.batch_size == batch_size), default=0.0)
-    slow_seconds = max(_NOISE_FACTOR * fastest, fastest + bottleneck.NOTABLE_SECONDS)
+    fastest, slow, updates = _fastest(speeds), _slow_sites(roster), plan(roster, graph).seconds
     # If a site keeps its batch, its whole step is a fixed time, which the others need not undercut.
     times = [
-        (speed.gradient_seconds, speed.fixed_seconds)
-        if entry.get("balances") and speed.seconds > slow_seconds
-        else (0.0, max(speed.seconds, fastest))
-        for entry, speed in zip(roster, speeds, strict=True)
+        (x.gradient_seconds, updates[site]) if site in slow else (0.0, max(x.seconds, fastest))
+        for site, x in enumerate(speeds)
     ]
     groups = [speed.min_sites for speed in speeds if speed.min_sites]
     agents = np.array([entry["facts"]["agents"] for entry in roster])
@@ -94,7 +124,9 @@ def sizes(roster: Roster, batch_size: int) -> list[int]:
     return site_batches.balanced_sizes(batch_size, gradient_seconds, fixed_seconds, keeps_floor)
 
 
-def choose(task: Task, roster: Roster, site: int, stored: int | None) -> tuple[int, str]:
+def choose(
+    task: Task, roster: Roster, graph: nx.Graph, site: int, stored: int | None
+) -> tuple[int, str]:
     """Returns the size of a site that has passed "auto", and a note; `stored` is its earlier size."""
     whole = "This site keeps whole batches"
     if task.is_private:
@@ -102,10 +134,24 @@ def choose(task: Task, roster: Roster, site: int, stored: int | None) -> tuple[i
     if stored or not roster[site].get("balances") or not all("speed" in x for x in roster):
         size = stored or task.batch_size
         return size, f"This site keeps its batch size of {size}; only a new run measures speeds."
-    size = sizes(roster, task.batch_size)[site]
+    size = sizes(roster, graph, task.batch_size)[site]
     if size < task.batch_size and not task.remedies.keeps_objective():
         return task.batch_size, f"{whole}, because a smaller one would change the objective."
     seconds = [Speed(**entry["speed"]).seconds for entry in roster]
     own, fastest = bottleneck.duration(seconds[site]), bottleneck.duration(min(seconds))
     choice = whole if size == task.batch_size else f"This site takes batches of {size}"
     return size, f"{choice}. A whole batch takes {own} here, and {fastest} at the fastest site."
+
+
+def _fastest(speeds: Sequence[Speed]) -> float:
+    """Returns the shortest time of a step with the largest batch."""
+    whole = max(speed.batch_size for speed in speeds)
+    return min(speed.seconds for speed in speeds if speed.batch_size == whole)
+
+
+def _slow_sites(roster: Roster) -> set[int]:
+    """Returns the sites that have passed "auto", and are clearly slower than the fastest."""
+    speeds = [Speed(**entry["speed"]) for entry in roster]
+    fastest = _fastest(speeds)
+    limit = max(_NOISE_FACTOR * fastest, fastest + bottleneck.NOTABLE_SECONDS)
+    return {k for k, x in enumerate(speeds) if roster[k].get("balances") and x.seconds > limit}

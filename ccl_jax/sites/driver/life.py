@@ -308,7 +308,8 @@ class Site:
     def _balance(self, task: Task) -> None:
         """Applies --site_batch_size=auto, once the run has begun."""
         stored = self._record and (self._record.site_batch_size or task.batch_size)
-        size, note = balancing.choose(task, self._roster.agreed, self.connection.site, stored)
+        roster, site = self._roster.agreed, self.connection.site
+        size, note = balancing.choose(task, roster, self.neighbors.graph, site, stored)
         self._log.note(note)
         if size != task.site_batch_size:
             task.resize(size)

@@ -56,6 +56,13 @@ class Position:
         if self.step < self._task.steps or self.consensus is not None:
             self.latest = Point(state, self.progress, self._task.step.copies)
 
+    def revise(self, change: Callable[[TrainState], TrainState]) -> None:
+        """Applies a function to the state, and to that of the next checkpoint."""
+        before, self.state = self.state, change(self.state)
+        if (latest := self.latest) is not None:
+            state = self.state if latest.state is before else change(latest.state)
+            self.latest = latest._replace(state=state)
+
     def recount(self, state: TrainState, step: int) -> TrainState:
         """Gives another state the optimizer's step counts that this site would have after `step`."""
         return self._task.step.with_counters(state, self.state, max(0, step - self.step))

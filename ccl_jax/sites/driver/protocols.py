@@ -16,6 +16,7 @@ import jax.numpy as jnp
 
 from ccl_jax.sites.driver import replicas
 from ccl_jax.sites.driver.checkpoints import Log
+from ccl_jax.sites.driver.following import Following
 from ccl_jax.sites.driver.group import Group, Regroup, leader_of
 from ccl_jax.sites.driver.neighbors import START, Behind, Neighbors
 from ccl_jax.sites.driver.position import Position
@@ -71,6 +72,9 @@ class LinkProtocol:
 
     def check_step(self) -> None:
         """Raises the exception of a failure that came too late to abandon the last step."""
+
+    def catch_up(self) -> None:
+        """Computes any parts of the position's state that the steps have omitted."""
 
     def before_result(self) -> str:
         """Prepares the final state, and returns a checksum that must be equal at all sites."""
@@ -131,6 +135,7 @@ class GroupProtocol(LinkProtocol):
         super().__init__(task, group, position, released)
         self._group, self._log, self._is_restarted = group, log, is_restarted
         self._verifier = replicas.Verifier(task, group, position.state, self._record_restoration)
+        self._following = Following(task, group, position, log.note)
         self._may_have_repeated = is_restarted
         self._late_failure: Exception | None = None
         self.needs_whole_logs = not replicas.is_replaceable(position.state)
@@ -161,9 +166,10 @@ class GroupProtocol(LinkProtocol):
         if membership.view and step < membership.first_step + self._local_steps:
             self._task.step.copies = None  # The first exchange of a new group requests them again.
         self._verifier.before_exchange(self._position.state, self._regroup_if_repeated)
-        state, metrics = super().take_step(item)
+        take_step = self._following.take_step if self._following.is_follower else super().take_step
+        state, metrics = take_step(item)
         try:
-            state = self._verifier.after_exchange(state)
+            state = self._verifier.after_exchange(self._following.pass_on(state))
         except Exception as failure:
             if not is_donated(self._position.state):
                 raise
@@ -177,7 +183,11 @@ class GroupProtocol(LinkProtocol):
         if failure is not None:
             raise failure
 
+    def catch_up(self) -> None:
+        self._following.catch_up()
+
     def before_result(self) -> str:
+        self.catch_up()
         if not self._has_exchange(self._task.steps - 1):
             return ""
         self._position.advance(self._verifier.at_end(self._position.state))
@@ -228,6 +238,7 @@ class GroupProtocol(LinkProtocol):
 
     def _regroup(self) -> None:
         group, position, released = self._group, self._position, self._released
+        self.catch_up()
         # Sites agree on their last exchange, and each takes the local steps after it at its own pace.
         done = position.step
         last_exchange = done if self._has_exchange(done - 1) else done - done % self._local_steps

@@ -44,17 +44,27 @@ _EXCHANGES_PER_COMPARISON = 20
 _CHECKSUM = Json(lambda value: isinstance(value, str), max_bytes=100)
 
 
+def of_first_agent(tree: PyTree) -> list[np.ndarray]:
+    """Returns the leaves of a site's first agent."""
+    return jax.tree.leaves(trees.map_stacked(lambda x: x[0], jax.device_get(tree)))
+
+
+def with_leading(arrays: Sequence[np.ndarray], tree: PyTree) -> PyTree:
+    """Replaces the first leaves of all agents by those of one agent."""
+    leaves, structure = jax.tree.flatten(tree)
+    for k, array in enumerate(arrays):
+        leaves[k] = np.broadcast_to(array, leaves[k].shape)
+    return jax.tree.unflatten(structure, leaves)
+
+
 def to_arrays(state: TrainState) -> list[np.ndarray]:
     """Returns the model and optimizer state of a site's first agent."""
-    return _of_first_agent(_transferred(state))
+    return of_first_agent(_transferred(state))
 
 
 def from_arrays(arrays: Sequence[np.ndarray], state: TrainState) -> TrainState:
     """Gives all agents of a state the result of a neighbour's `to_arrays`, or its leading part."""
-    leaves, structure = jax.tree.flatten(_transferred(state))
-    for k, array in enumerate(arrays):
-        leaves[k] = np.broadcast_to(array, leaves[k].shape)
-    params, model_state, algorithm, kept = jax.tree.unflatten(structure, leaves)
+    params, model_state, algorithm, kept = with_leading(arrays, _transferred(state))
     return state._replace(
         params=params, model_state=model_state, algorithm=algorithm, kept=state.kept | kept
     )
@@ -83,7 +93,7 @@ def follow(group: Group, offers: Mapping[int, Offer], leader: int, state: TrainS
     wanted = (offers[leader].step, offers[leader].checksum)
     behind = [site for site, offer in offers.items() if (offer.step, offer.checksum) != wanted]
     tree = Tree.of(group.members, leader)
-    arrays = _pass_down(group, tree, _format_of(state), to_arrays(state), behind, forwards=False)
+    arrays = pass_down(group, "state", tree, _format_of(state), to_arrays(state), behind)
     if arrays is None:
         # An old state with the leader's step number could replace the states of all other sites.
         assert group.here[0] not in behind, "The state of the leader has not arrived."
@@ -159,7 +169,9 @@ class Verifier:
         can_afford = step + self._steps_per_comparison / 2 >= self._next_restoration
         is_due = bool(children) and (is_last or can_afford)
         offered = self._arrays_to_send(state) if is_due else None
-        received = _pass_down(group, group.tree, self._format, offered, children, forwards=True)
+        received = pass_down(
+            group, "state", group.tree, self._format, offered, children, forwards=True
+        )
         if arrays := received or offered:
             self._next_restoration = step + self._steps_to_afford(arrays)
         if received is None:
@@ -183,20 +195,21 @@ class Verifier:
         # The result of a schedule-free optimizer, for example, also depends on its state.
         is_result = _leaf_digests(self._task.models(state)) == _leaf_digests(model)
         if is_result or isinstance(state.algorithm, DilocoState):
-            return _of_first_agent(model)
+            return of_first_agent(model)
         return to_arrays(state)
 
     def _steps_to_afford(self, arrays: Sequence[np.ndarray | Spec]) -> int:
         return math.ceil(sum(x.nbytes for x in arrays) / self._step_bytes / _RESTORATION_SHARE)
 
 
-def _pass_down(
+def pass_down(
     exchange: Exchange,
+    name: str,
     tree: Tree,
     format: Arrays,
     own: list[np.ndarray] | None,
     receivers: Collection[int],
-    forwards: bool,
+    forwards: bool = False,
 ) -> list[np.ndarray] | None:
     """Returns the parent's arrays, if any, and sends them or else `own` to the children in `receivers`.
 
@@ -208,9 +221,7 @@ def _pass_down(
         is_receiver = edge[1] in receivers or (forwards and received is not None)
         return (received or own) if is_receiver else None
 
-    for _, arrays in Sweeps(exchange, "state", tree, True, exchange.of_models).down(
-        format, message
-    ):
+    for _, arrays in Sweeps(exchange, name, tree, True, exchange.of_models).down(format, message):
         received = arrays
     return received
 
@@ -224,7 +235,7 @@ def _common_model(state: TrainState) -> list[Any]:
     is_diloco = isinstance(state.algorithm, DilocoState)
     model = state.algorithm.common if is_diloco else state.params
     leaves = jax.tree.leaves(model)
-    return leaves if len(leaves[0]) == 1 else _of_first_agent(model)
+    return leaves if len(leaves[0]) == 1 else of_first_agent(model)
 
 
 def _format_of(state: TrainState) -> Arrays:
@@ -236,7 +247,3 @@ def _format_of(state: TrainState) -> Arrays:
 def _transferred(state: TrainState) -> PyTree:
     """The other parts describe a site's own data or links."""
     return state.params, state.model_state, state.algorithm, common_entries(state)
-
-
-def _of_first_agent(tree: PyTree) -> list[np.ndarray]:
-    return jax.tree.leaves(trees.map_stacked(lambda x: x[0], jax.device_get(tree)))

@@ -16,7 +16,7 @@ from typing import Any
 
 from ccl_jax._core import messages
 from ccl_jax.sites._transport.session import Process
-from ccl_jax.sites.driver import bottleneck
+from ccl_jax.sites.driver import bottleneck, following
 from ccl_jax.sites.driver.task import Summary, Task
 
 _REPORT_SECONDS = 10
@@ -100,6 +100,7 @@ class StepTimes:
         process, steps = self._process, int(self._totals["steps"])
         names = [request.name for request in self._requests]
         names += [f"masked {name}" for name in names]  # The messages of secure sums.
+        names.append(following.MESSAGE)
         process.report_times(
             site=process.name,
             step=step,

@@ -47,6 +47,7 @@ class Task(abc.ABC):
       names: The names of all sites in reports.
       shared: Values that must be equal at all sites, besides the settings of the `Site`.
       tolerates_loss: The result of `recovery.tolerates_loss`.
+      may_delegate: The result of `delegation.is_possible`.
       is_private: Whether a step spends a privacy budget, so that it must not be repeated with data.
       checkpoint_steps: The number of steps between checkpoints, or 0 to save by time only.
       checkpoint_minutes: The usual time between checkpoints.
@@ -65,6 +66,7 @@ class Task(abc.ABC):
     names: Sequence[str]
     shared: dict[str, Any]
     tolerates_loss: bool
+    may_delegate: bool
     is_private: bool
     checkpoint_steps: int
     checkpoint_minutes: float

@@ -192,6 +192,7 @@ class Driver:
     def _fetch_result(self, neighbor: int) -> None:
         """Ends the run with the consensus model and the report of a neighbour that has finished."""
         task, neighbors, position = self._task, self._neighbors, self._position
+        self._protocol.catch_up()
         like, structure = jax.tree.flatten(task.models(position.state))
         result = ending.fetch_result(neighbors, neighbor, [np.asarray(x)[0] for x in like])
         task.steps = result.steps
@@ -280,6 +281,7 @@ class Driver:
 
     def _save(self, is_leaving: bool = False) -> int:
         """Saves the last completed step unless it is saved, and returns that step."""
+        self._protocol.catch_up()
         if self._position.latest is None:
             return 0
         state, progress, copies = self._position.latest

@@ -35,7 +35,7 @@ from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
 from ccl_jax.sites.images import balanced_weights, scoring, smaller_batches
 from ccl_jax.sites.images.description import sites_of
 from ccl_jax.sites.images.simulation import Training
-from ccl_jax.training import divergence, loop
+from ccl_jax.training import delegation, divergence, loop
 from ccl_jax.training.objective import CLASS_WEIGHTS
 from ccl_jax.training.progress import Progress, Row, Totals
 from ccl_jax.training.state import TrainState
@@ -75,6 +75,7 @@ class ImageTask(Training, Task):
         (self._site,) = exchange.here
         self.steps, self.names = run.steps, [site.name for site in self.sites.all]
         self.tolerates_loss, self.is_private = tolerates_loss(run), run.privacy is not None
+        self.may_delegate = delegation.is_possible(algorithms.get(config.algorithm), run.network)
         self.batch_size = run.data.padded_batch_size
         self.site_batch_size = smaller_batches.sizes_of(run).get(self._site, self.batch_size)
         self.checkpoint_steps = config.checkpoint_every * self.feed.steps

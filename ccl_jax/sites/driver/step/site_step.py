@@ -23,6 +23,10 @@ from ccl_jax.trees import map_stacked
 PyTree = Any
 Copies = dict[str, PyTree]
 
+# By site, the calls of one pause in the step, and their results.
+Calls = Mapping[int, list[Call]]
+Answers = Mapping[int, Any]
+
 _TRIAL_START = 100
 
 
@@ -85,10 +89,11 @@ class SiteStep:
         sizes = list(zip(sizes, map(program.batch_sizes.get, exchange.here), strict=True))
         site_by_size = dict(zip(sizes, exchange.here, strict=True))
         programs = {size: self._compile(site, state) for size, site in site_by_size.items()}
-        self._programs = dict(zip(exchange.here, map(programs.get, sizes), strict=True))
+        self._programs = {site: programs[x] for site, x in zip(exchange.here, sizes, strict=True)}
         self.requests: list[list[Request]] = programs[sizes[0]].requests
         self.sums = self._router.sums
         self.copies: dict[int, Copies] | None = None
+        self._without_update: Staged | None = None
         assert exchange.is_secure == self.network.secure_sums
         for request in itertools.chain(*self.requests):
             assert not exchange.is_secure or (request.kind == "sum" and not request.compression)
@@ -116,28 +121,34 @@ class SiteStep:
 
     def __call__(self, state: TrainState, item: PyTree) -> tuple[TrainState, StepMetrics]:
         """Runs one step. If it raises, `state` and `copies` are unchanged."""
-        copies = self.copies or self._request_copies(state)
-        running = {}
-        for site, program in self._programs.items():
-            assert program is not None
-            own_state, own_item = self._of_site(site, (state, item))
-            own_item = _cut(self._program, site, own_item)
-            tables = self._router.tables(site)
-            running[site] = program.run(
-                own_state, copies[site], tables, self._program.constants, own_item
-            )
-        results = self._run_together(running)
-        self.copies = {site: own_copies for site, (_, _, own_copies) in results.items()}
-        state, metrics = _join([result[:2] for result in results.values()])
-        return state, jax.device_get(metrics)
+        return self._run(self._programs, state, item, self._communicate)
+
+    def without_update(
+        self, state: TrainState, item: PyTree
+    ) -> tuple[TrainState, StepMetrics, list[Answers]]:
+        """Runs a step that keeps the model and the optimizer's state; also returns what it received."""
+        site, staged = self._only_site()
+        if self._without_update is None:
+            no, yes = (jax.tree.map(lambda _, x=x: x, state) for x in (False, True))
+            is_kept = no._replace(params=yes.params, algorithm=yes.algorithm)
+            self._without_update = staged.keeping(is_kept)
+        received = []
+
+        def communicate(calls: Calls) -> Answers:
+            received.append(self._communicate(calls))
+            return received[-1]
+
+        return *self._run({site: self._without_update}, state, item, communicate), received
+
+    def repeat_update(self, state: TrainState, received: list[Answers]) -> TrainState:
+        """Computes the update that `without_update` has omitted. The rest of the state is invalid."""
+        answers, item = iter(received), self._placeholder_item()
+        return self._run(self._programs, self.expendable(state), item, lambda _: next(answers))[0]
 
     def trial_steps(self, state: TrainState) -> Iterator[np.ndarray]:
         """Takes steps without data or messages; yields the seconds of each gradient and of the rest."""
-        (site,) = self._exchange.here
-        staged, tables = self._programs[site], self._router.tables(site)
-        assert staged is not None
-        shapes = _item_shapes(self._program, site, len(tables.ids))
-        item = jax.tree.map(lambda x: np.ones(x.shape, x.dtype), shapes)
+        site, staged = self._only_site()
+        tables, item = self._router.tables(site), self._placeholder_item()
         # SOAP's first updates are slower than its later ones.
         state = _with_counters(state, {k: x + _TRIAL_START for k, x in _counters(state).items()})
         copies, constants = self.zero_copies()[site], self._program.constants
@@ -151,9 +162,8 @@ class SiteStep:
         Wrappers such as `optax.MultiSteps` do not add 1 to every counter, so this runs the step without
         data or messages. The compiler removes everything on which the integers do not depend.
         """
-        (site,) = self._exchange.here
-        staged, tables = self._programs[site], self._router.tables(site)
-        assert staged is not None
+        site, staged = self._only_site()
+        tables = self._router.tables(site)
         shapes = (self._copy_shapes, _item_shapes(self._program, site, len(tables.ids)))
 
         def advance(own: TrainState, constants: PyTree, steps: jax.Array) -> dict[int, Any]:
@@ -193,26 +203,43 @@ class SiteStep:
             donates=program.donates,
         )
 
-    def _run_together(
-        self, running: Mapping[int, Generator[list[Call], Any, Any]]
-    ) -> dict[int, Any]:
-        """Runs one stage of every site, exchanges their messages, and repeats."""
-        answers: Mapping[int, Any] = dict.fromkeys(running)
-        while True:
-            calls, results = {}, {}
-            for site, stages in running.items():
-                try:
-                    calls[site] = stages.send(answers[site])
-                except StopIteration as finished:
-                    results[site] = finished.value
-            if results:
-                return results
-            transfers = [
-                _transfer(dict(zip(calls, same_call, strict=True)))
-                for same_call in zip(*calls.values(), strict=True)
-            ]
-            received = self._router.communicate(transfers)
-            answers = {site: [arrays[site] for arrays in received] for site in running}
+    def _only_site(self) -> tuple[int, Staged]:
+        ((site, staged),) = self._programs.items()
+        return site, staged
+
+    def _placeholder_item(self) -> PyTree:
+        (site,) = self._exchange.here
+        shapes = _item_shapes(self._program, site, len(self._router.tables(site).ids))
+        return jax.tree.map(lambda x: np.ones(x.shape, x.dtype), shapes)
+
+    def _run(
+        self,
+        programs: Mapping[int, Staged],
+        state: TrainState,
+        item: PyTree,
+        communicate: Callable[[Calls], Answers],
+    ) -> tuple[TrainState, StepMetrics]:
+        copies = self.copies or self._request_copies(state)
+        running = {}
+        for site, program in programs.items():
+            own_state, own_item = self._of_site(site, (state, item))
+            own_item = _cut(self._program, site, own_item)
+            tables = self._router.tables(site)
+            running[site] = program.run(
+                own_state, copies[site], tables, self._program.constants, own_item
+            )
+        results = _run_together(running, communicate)
+        self.copies = {site: own_copies for site, (_, _, own_copies) in results.items()}
+        state, metrics = _join([result[:2] for result in results.values()])
+        return state, jax.device_get(metrics)
+
+    def _communicate(self, calls: Calls) -> Answers:
+        transfers = [
+            _transfer(dict(zip(calls, same_call, strict=True)))
+            for same_call in zip(*calls.values(), strict=True)
+        ]
+        received = self._router.communicate(transfers)
+        return {site: [arrays[site] for arrays in received] for site in calls}
 
     def _request_copies(self, state: TrainState) -> dict[int, Copies]:
         copies: dict[int, Copies] = {site: {} for site in self._exchange.here}
@@ -233,6 +260,23 @@ class SiteStep:
 def is_donated(state: TrainState) -> bool:
     """Whether a step has reused the memory of a state."""
     return any(isinstance(x, jax.Array) and x.is_deleted() for x in jax.tree.leaves(state))
+
+
+def _run_together(
+    running: Mapping[int, Generator[list[Call], Any, Any]], communicate: Callable[[Calls], Answers]
+) -> dict[int, Any]:
+    """Runs one stage of every site, exchanges their messages, and repeats."""
+    answers: Answers = dict.fromkeys(running)
+    while True:
+        calls, results = {}, {}
+        for site, stages in running.items():
+            try:
+                calls[site] = stages.send(answers[site])
+            except StopIteration as finished:
+                results[site] = finished.value
+        if results:
+            return results
+        answers = communicate(calls)
 
 
 def _counters(state: TrainState) -> dict[int, Any]:

@@ -10,6 +10,7 @@ metrics are computed at once, so that no large array is kept for their sake.
 """
 
 import collections
+import copy
 import itertools
 import time
 from collections.abc import Callable, Generator, Hashable, Iterable, Mapping, Sequence
@@ -91,6 +92,7 @@ class Staged:
                 x: jax.device_put(y, shardings[x]) for x, y in self._constants.items()
             }
         groups = _schedule(jaxpr)
+        self._last_group, self._shardings = groups[-1], shardings
         self._stages = []
         self._spares: collections.deque[dict[core.Var, jax.Array]] = collections.deque(maxlen=2)
         recycles = donates and not self._is_sharded and jax.default_backend() == "cpu"
@@ -131,6 +133,21 @@ class Staged:
                     values.update(zip(call.outvars, results, strict=True))
         self._spares.append({x: values[x] for stage in self._stages for x in stage.recycled})
         return jax.tree.unflatten(self._structure, read(jaxpr.outvars))
+
+    def keeping(self, is_kept: PyTree) -> "Staged":
+        """Returns a variant whose first result has some leaves of the first argument unchanged.
+
+        Both must have the form of `is_kept`. The last stage omits the work that only these leaves need,
+        and donates nothing.
+        """
+        results = list(self._jaxpr.outvars)
+        for k in np.flatnonzero(jax.tree.leaves(is_kept)):
+            results[k] = self._jaxpr.invars[k]
+        other = copy.copy(self)
+        other._jaxpr = self._jaxpr.replace(outvars=results)
+        last = _compile(other._jaxpr, self._last_group, [], self._shardings, {}, recycles=False)
+        other._stages = [*self._stages[:-1], last]
+        return other
 
     def timed(self, *arguments: PyTree) -> tuple[PyTree, np.ndarray]:
         """Runs with random answers of the host, because zeros would speed up some optimizers.
