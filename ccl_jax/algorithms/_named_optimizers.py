@@ -149,7 +149,9 @@ def _make_matrix_optimizer(name: str, options: dict[str, Any]) -> ForStep:
     check_ranges(name, options)
     matrices = MatrixOptions(**{key: options.pop(key, None) for key in _defaults(MatrixOptions)})
     build = functools.partial(entry.build, **options)
-    _check_linear(label, functools.partial(build, axes=_matrix_axes.flattened(_TRIAL_PARAMS)))
+    # These optimizers are known to be linear. A trace finds wrong options, and compiles nothing.
+    trial = functools.partial(build, axes=_matrix_axes.flattened(_TRIAL_PARAMS))
+    jax.eval_shape(lambda: _trial_update(label, trial, 1.0))
 
     def for_step(params: PyTree, comm: Round, lr: Any) -> optax.GradientTransformation:
         axes, factor = matrices.axes(params, comm), matrices.adam_factor(comm, lr)
@@ -188,19 +190,24 @@ def _check_options(label: str, options: Mapping[str, Any], defaults: Mapping[str
             raise ValueError(f"{name} of {label.lower()} is {value!r}; it must be true or false")
 
 
-@jax.ensure_compile_time_eval()  # The algorithm may be built inside a jitted function.
-def _check_linear(label: str, build: Builder) -> None:
-    """Tries an optimizer on two parameters; half the learning rate must give half the step."""
+def _trial_update(label: str, build: Builder, learning_rate: float) -> jax.Array:
+    """Returns an optimizer's first update of two parameters."""
     params, grads = jax.tree.map(jnp.asarray, (_TRIAL_PARAMS, {"w": np.array([0.3, 0.1])}))
     try:
         with jax.numpy_dtype_promotion("standard"):
-            transforms = [build(learning_rate=rate) for rate in (1.0, 0.5)]
-            whole, half = (t.update(grads, t.init(params), params)[0]["w"] for t in transforms)
+            transform = build(learning_rate=learning_rate)
+            return transform.update(grads, transform.init(params), params)[0]["w"]
     except (TypeError, ValueError, NotImplementedError) as error:
         raise ValueError(
             f"{label} cannot be used as the local optimizer ({error}). Check its "
             "hyperparameters, or use another optimizer."
         ) from error
+
+
+@jax.ensure_compile_time_eval()  # The algorithm may be built inside a jitted function.
+def _check_linear(label: str, build: Builder) -> None:
+    """Checks that half the learning rate gives half the step."""
+    whole, half = (_trial_update(label, build, rate) for rate in (1.0, 0.5))
     if isinstance(whole, jax.core.Tracer):
         return  # A hyperparameter is traced, so the steps are not known.
     if not np.allclose(0.5 * whole, half, rtol=1e-4):

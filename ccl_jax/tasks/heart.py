@@ -38,8 +38,6 @@ Sum = Callable[[Any], Any]
 
 def read_hospital(folder: Path, hospital: str) -> tuple[Rows, Rows]:
     """Returns the unscaled inputs and the labels of a hospital's training rows and test rows."""
-    from sklearn.model_selection import train_test_split  # Importing it takes a second.
-
     lines = (folder / f"processed.{hospital}.data").read_text().splitlines()
     # Most hospitals did not record the columns 10 to 12. Other missing values remove their row.
     table = np.delete(np.genfromtxt(lines, delimiter=","), [10, 11, 12], axis=1)
@@ -47,15 +45,21 @@ def read_hospital(folder: Path, hospital: str) -> tuple[Rows, Rows]:
     chest_pain, resting_ecg = table[:, [2]] == [2, 3, 4], table[:, [6]] == [1, 2]
     inputs = np.hstack([np.delete(table, [2, 6, 10], axis=1), chest_pain, resting_ecg])
     labels = (table[:, 10] > 0).astype(np.int32)
-    # Switzerland has only one healthy patient, so its split cannot be stratified.
-    train, test = train_test_split(
-        np.arange(len(labels)),
-        train_size=0.66,
-        test_size=1 - 0.66,
-        random_state=43,
-        stratify=labels if np.bincount(labels).min() > 2 else None,
-    )
+    train, test = _split(labels)
     return (inputs[train], labels[train]), (inputs[test], labels[test])
+
+
+def _split(labels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Returns FLamby's training and test rows, without scikit-learn's second of import time."""
+    random, counts = np.random.RandomState(43), np.bincount(labels)
+    size = int(0.66 * len(labels))
+    if counts.min() <= 2:  # Switzerland has one healthy patient, so its split is not stratified.
+        test, train = np.split(random.permutation(len(labels)), [len(labels) - size])
+        return train, test
+    sizes = np.round(counts * size / len(labels)).astype(int)
+    classes = [random.permutation(np.flatnonzero(labels == k)) for k in range(len(counts))]
+    train, test = zip(*(np.split(x, [n]) for x, n in zip(classes, sizes, strict=True)), strict=True)
+    return random.permutation(np.concatenate(train)), random.permutation(np.concatenate(test))
 
 
 def _unchanged(values: Any) -> Any:

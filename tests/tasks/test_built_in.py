@@ -9,6 +9,7 @@ import jax
 import numpy as np
 import pytest
 from sklearn.linear_model import LogisticRegression
+from sklearn.model_selection import train_test_split
 
 import ccl_jax
 from ccl_jax import tasks
@@ -67,6 +68,14 @@ def test_the_published_files_have_the_declared_checksums():
     files = (*heart.DOWNLOAD.files, *shakespeare.DOWNLOAD.files)
     for path, file in zip([*paths, DATA / "tinyshakespeare.txt"], files, strict=True):
         assert (path.stat().st_size, fetch.sha256(path)) == (file.size, file.sha256)
+
+
+@pytest.mark.parametrize(("rows", "ill"), [(303, 139), (261, 98), (46, 45), (130, 101)])
+def test_the_rows_are_in_the_order_of_scikit_learn(rows, ill):
+    labels = np.random.default_rng(0).permutation(np.arange(rows) < ill).astype(int)
+    strata = labels if rows - ill > 2 else None
+    expected = train_test_split(np.arange(rows), train_size=0.66, random_state=43, stratify=strata)
+    jax.tree.map(np.testing.assert_array_equal, list(heart._split(labels)), expected)
 
 
 @needs_data
