@@ -151,7 +151,7 @@ def check_clock(run, summary):
     config, seconds = run.config, summary["modelled_seconds"]
     per_agent = lambda value: np.array(str(value).split(","), float)
     step_seconds = per_agent(config.seconds_per_step or 0)
-    if run.data.agent_batch_sizes:
+    if config.site_batch_size:
         step_seconds = run.network.rates.seconds_per_step
     bytes_per_second = per_agent(config.bandwidth_mbps or np.inf) * 1e6 / 8
     computing = summary["steps"] * step_seconds.max()

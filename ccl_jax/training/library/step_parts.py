@@ -122,7 +122,7 @@ class StepParts:
         network = copy.copy(self.network)
         network.sites = sites
         if sites:  # Their time is real.
-            network.speeds = network.rates = None
+            network.speeds = network.rates = network.forwarding = None
         if is_asynchronous(self.algorithm):
             events.check_network(network)
         network.schedule = device_blocks.make_schedule(network.topology, devices, sites)
