@@ -104,10 +104,8 @@ def _print_step_times(
         "compression. With SOAP and small batches, these can take most of a step."
     )
     hosts.tell(
-        "If some agents are much slower than others, use smaller batches there, and Muon, whose update "
-        "is cheaper than SOAP's. Pass these flags to a training command such as experiments.cifar10:\n"
-        "  --site_batch_size=auto --algorithm=tree-all-reduce --hparam=optimizer=muon --lr=0.05 "
-        "--schedule=late-decay --warmup_epochs=1"
+        "If some agents are much slower than others, pass --preset=recommended --site_batch_size=auto "
+        "to a training command such as experiments.cifar10."
     )
     hosts.note("Training follows. If you need only these times, press Ctrl-C.")
 

@@ -86,7 +86,7 @@ def test_the_time_per_step_is_estimated_before_training(tmp_path, capsys, monkey
     monkeypatch.setattr(which_method.sweep, "finish", lambda *_: None)
     assert run("--latency_ms=100", "--seconds_per_step=0.03,0.03,0.03,0.03", "--partition=iid") == 0
     output = capsys.readouterr().out
-    assert "--hparam=optimizer=muon" in output
+    assert "--preset=recommended --site_batch_size=auto" in output
     rows = [line.rsplit(maxsplit=4) for line in output.splitlines()[2:7]]
     # CCL has five forward passes instead of three. The tree has four rounds and four times the batch.
     assert {name: float(seconds) for name, _, seconds, *_ in rows} == {

@@ -76,6 +76,13 @@ def test_a_neighbor_computes_the_update_of_a_slow_agent(is_task, tmp_path):
     assert more_bytes == 2 * 4 * summary["parameters"]
 
 
+def test_a_budget_counts_the_balanced_steps(tmp_path):
+    summary = ccl_jax.train(config_of(**IMAGES, budget_seconds=2.1, workdir=tmp_path / "run"))
+    assert summary["steps"] == 10 and summary["modelled_seconds"] == pytest.approx(2)
+    # The sum takes four rounds on this ring, and the updated model one.
+    assert summary["communication_rounds"] == 10 * 5
+
+
 def test_an_agent_follows_only_if_its_link_is_fast_enough():
     near, far = (ccl_jax.prepare(config_of(**IMAGES, **SOAP, latency_ms=x)) for x in (100, 200))
     # SOAP takes 0.29 s at the slow agent, and 0.116 s at the others.

@@ -77,6 +77,13 @@ def test_the_advice_fits_the_cause(slow, remedies, cause, advice):
     assert found["sites"] == (["b", "c"] if cause == "link" else ["c"])
 
 
+@pytest.mark.parametrize("names", ["a", "ab"])
+def test_no_site_is_compared_with_a_follower(names):
+    reports = [USUAL._replace(site=name, computing=5.0) for name in names]
+    reports.append(USUAL._replace(site="c"))
+    assert bottleneck.find(reports, [], ALL._replace(followers=["c"]))["cause"] is None
+
+
 def advice_for(graph, times):
     """Returns the message for a sum, given the times of some links; all others are fast."""
     reports = [

@@ -42,6 +42,7 @@ class Remedies(NamedTuple):
       keeps_floor: Returns whether the masked totals hold enough examples, given a site's name and its
         smaller batch size.
       is_balanced: Whether the run has begun with --site_batch_size=auto.
+      followers: The sites that skip the optimizer's update, so that no other site can match their time.
     """
 
     compressions: Mapping[str, float] = {}
@@ -53,6 +54,7 @@ class Remedies(NamedTuple):
     diloco: bool = False
     keeps_floor: Callable[[str, int], bool] = lambda site, size: True
     is_balanced: bool = False
+    followers: Sequence[str] = ()
 
 
 class LinkTime(NamedTuple):
@@ -157,7 +159,8 @@ def find(
     """
     *others, slowest = sorted(reports, key=lambda report: report.work)
     link = max(links, default=LinkTime(0.0, 0.0, ()))
-    usual = statistics.median_low(report.computing for report in others)
+    comparable = [report for report in others if report.site not in remedies.followers]
+    usual = statistics.median_low(report.computing for report in comparable or [slowest])
     delays = {
         "reading": slowest.reading,
         "computing": slowest.computing - usual,

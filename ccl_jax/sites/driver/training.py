@@ -15,7 +15,15 @@ from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.sites._transport import failures
 from ccl_jax.sites._transport.frames import Key
 from ccl_jax.sites._transport.link import REJOIN
-from ccl_jax.sites.driver import absences, ending, final_report, fingerprints, replicas, step_times
+from ccl_jax.sites.driver import (
+    absences,
+    balancing,
+    ending,
+    final_report,
+    fingerprints,
+    replicas,
+    step_times,
+)
 from ccl_jax.sites.driver.checkpoints import (
     CheckpointTimer,
     LinkState,
@@ -69,10 +77,12 @@ class Driver:
         self._run_id, self._is_restarted = run_id, is_restarted
         (self._site,) = neighbors.here
         self._notes = Notes()
+        roster = neighbors.process.roster.agreed
         remedies = task.remedies._replace(
             smaller_batch=not task.is_private,
             on_resume=may_change_batches(task, neighbors),
-            is_balanced=any("speed" in entry for entry in neighbors.process.roster.agreed),
+            is_balanced=any("speed" in entry for entry in roster),
+            followers=[task.names[x] for x in balancing.plan(roster, neighbors.graph).sources],
         )
         if isinstance(neighbors, Group):
             remedies = remedies._replace(keeps_floor=neighbors.keeps_floor)
