@@ -129,7 +129,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
         *("gradients", "outer gradients", "checksum", "state", "public keys", "contributions"),
         *("rejoin", "regroup", "result model", "result report", "result steps"),
         *("validation", "best validation", "best model", "first and last loss"),
-        *("feature mean", "noisy class counts", "distance to consensus"),
+        *("feature mean", "noisy class counts", "distance to consensus", "updated model"),
     }
     only_otherwise |= set(re.findall(r"`(masked [^`]+)`", first_cells))
     found.add("ALIVE")  # A fast run can end before the first one.
