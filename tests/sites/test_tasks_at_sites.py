@@ -357,7 +357,8 @@ def test_four_hospitals_survive_a_killed_site_and_equal_the_simulation(tmp_path)
         shutil.copy(tmp_path / f"data/all/processed.{name}.data", tmp_path / "data" / name)
     real_sites.write_site_file(tmp_path, heart.HOSPITALS)
     flags = ["--task=heart", "--epochs=100", "--lr=0.03", "--checkpoint_every=10"]
-    flags += ["--algorithm=qg-dsgdm-n"]
+    # Sites add in another order. With the default momentum, 300 steps amplify that rounding to 1e-4.
+    flags += ["--algorithm=qg-dsgdm-n", "--momentum=0.5"]
 
     def start(name):
         command = [sys.executable, "-m", "experiments.site", *flags, *site_flags(tmp_path, name)]
