@@ -40,6 +40,8 @@ def _reading(after: str, command: str, function: Callable[[Case], object] | None
 
 
 _DIGITS = "digits --algorithm=qg-dsgdm-n"
+_SLOW_AGENTS = "digits --preset=recommended --agents=4 --epochs=2 --seconds_per_step=0.1,0.1,0.1,1"
+_SLOW_AGENTS += " --site_batch_size=auto"
 _IMAGES = "train --dataset=folder --data_dir={case.images} --agents=4 --partition=iid --epochs=2"
 _TABLE = "--task=tabular --data_dir={case.table} --label_column=disease --site_column=site"
 _HEART = "--task=heart --data_dir={case.heart} --preset=recommended --epochs={case.size}"
@@ -55,6 +57,9 @@ _TRAINING = {
         _DIGITS + " --lambda_m=0.1 --lambda_d=0.1 --agents={case.size} --epochs=10", 8, "agents"
     ),
     "privacy": _training(_DIGITS + " --dp_epsilon=3 --epochs={case.size}", 3, "epochs"),
+    "compression": _training(_DIGITS + " --compression=int8 --epochs={case.size}", 3, "epochs"),
+    "faults": _training(_DIGITS + " --drop=0.1 --offline=0.1:5 --epochs={case.size}", 3, "epochs"),
+    "slow_agents": _training(_SLOW_AGENTS + " --budget_seconds={case.size}", 5, "modelled seconds"),
     "fine_tuning": _training(f"{_IMAGES} {_PRETRAINED}", 100, "images"),
     "heart": _training("heart " + _HEART, 40, "epochs"),
     "personal": _training(f"train {_TABLE} --personalize --epochs=2", 300, "rows"),
