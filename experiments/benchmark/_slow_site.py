@@ -1,7 +1,7 @@
 """Trains at four real sites, of which one is throttled, with or without site_batch_size="auto".
 
-    python -m experiments.benchmark._slow_site CIFAR_FOLDER --steps=62
-    python -m experiments.benchmark._slow_site CIFAR_FOLDER --steps=100 --auto
+    python -m experiments.benchmark._slow_site CIFAR_FOLDER --share=0.25 --steps=74
+    python -m experiments.benchmark._slow_site CIFAR_FOLDER --share=0.25 --steps=150 --auto
 
 The sites train ResNet-8 on CIFAR-10, with the recommended settings and masked sums. Except
 while they compile, SIGSTOP and SIGCONT limit each site to a share of one core, so that the sites do not
