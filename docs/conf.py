@@ -63,7 +63,14 @@ SECTIONS = {
         ),
         *("personal", "time", "studies", "extending", "troubleshooting", "../examples/README"),
     ),
-    "Sites and privacy": ("site_report", "sites", "site_operation", "secure_sums", "privacy"),
+    "Sites and privacy": (
+        "site_report",
+        "sites",
+        "site_operation",
+        "secure_sums",
+        "ledger",
+        "privacy",
+    ),
     "Reference": (
         *("algorithms", "fedavg", "method", "losses", "network", "site_reference"),
         *("study_reference", "api", "paper", "related", "code"),

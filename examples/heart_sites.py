@@ -8,6 +8,7 @@ separate machines, start one site on each, with the site file of docs/sites.md:
     python examples/heart_sites.py --sites=sites.toml --name=cleveland --data_dir=FOLDER
 
 The statistics and the gradients are added with secure sums, so a hospital learns only their totals.
+These can still reveal single patients, so each hospital must consent. Here, the data are public.
 The data and their split are those of FLamby; see ccl_jax/tasks/heart.py.
 """
 
@@ -35,7 +36,8 @@ def train_and_test(name: str, data_dir: Path, sites: Path, workdir: Path) -> str
     (x, y), (x_test, y_test) = read_hospital(data_dir, name)
     ring = ccl_jax.graphs.make("ring", len(HOSPITALS))
 
-    connection: dict[str, Any] = {"sites": sites, "name": name, "workdir": workdir}
+    connection: dict[str, Any] = {"sites": sites, "name": name, "workdir": workdir / name}
+    connection |= {"trust_peers": True, "ledger": workdir / f"{name}-ledger.jsonl"}
     own_sums = (len(x), x.sum(axis=0))
     count, sums = ccl_jax.sum_over_sites(own_sums, topology=ring, label="mean", **connection)
     mean = sums / count
@@ -64,7 +66,7 @@ def train_and_test(name: str, data_dir: Path, sites: Path, workdir: Path) -> str
 def run_site(name: str, data_dir: Path, sites: Path, workdir: Path) -> None:
     try:
         # One write keeps the lines of the four processes apart.
-        sys.stdout.write(train_and_test(name, data_dir, sites, workdir / name))
+        sys.stdout.write(train_and_test(name, data_dir, sites, workdir))
     except (ValueError, ConnectionError, Stopped) as error:
         sys.exit(f"{name}: {error}")
 
@@ -102,7 +104,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--workdir",
         type=Path,
         default="runs/heart_sites",
-        help="the folder for keys, sums and checkpoints (default: %(default)s)",
+        help="the folder for keys, ledgers, sums and checkpoints (default: %(default)s)",
     )
     parser.add_argument("--sites", type=Path, help="a site file with the four hospitals")
     parser.add_argument("--name", choices=HOSPITALS, help="start only this site, with --sites")

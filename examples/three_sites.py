@@ -3,8 +3,8 @@
     python examples/three_sites.py
 
 This creates keys and a site file in a temporary folder, and starts three processes that communicate
-over TLS on 127.0.0.1. They mask their gradients, so a site learns only the total. On three machines,
-start one site on each instead:
+over TLS on 127.0.0.1. They mask their gradients, so a site learns only the total. That can still
+reveal single examples, so each site must consent. On three machines, start one site on each instead:
 
     python examples/three_sites.py --name=berlin --sites=sites.toml
 """
@@ -66,6 +66,8 @@ def train_one_site(initial_params: Any, name: str, sites: Path) -> Any:
         steps=STEPS,
         sites=sites,
         name=name,
+        trust_peers=True,  # The other sites could recover this site's examples.
+        ledger=sites.parent / f"{name}-ledger.jsonl",
         workdir=sites.parent / "runs" / name,
         progress=name == NAMES[0],  # The three processes may share a terminal.
     )

@@ -3,11 +3,15 @@
 Create a key at each site with experiments.site_key, and combine the entries into one site file. Then
 start this command at every site, with the same settings and its own --name and --data_dir:
 
-    python -m experiments.site --sites=sites.toml --name=berlin --data_dir=OWN_IMAGES
+    python -m experiments.site --sites=sites.toml --name=berlin --data_dir=OWN_IMAGES --trust_peers
 
-Add --check to test the site and its connections without training. After an interruption, the same
-command continues the run. At a finished site, --serve offers the result to a neighbour that missed
-the end. --simulate trains the same run on one machine, from folders
+With --trust_peers, a site accepts that the others could recover its examples. Without it, the run must
+be differentially private: pass --dp_epsilon, and declare the classes with --class_names. The site
+records everything that it sends in a ledger, which --show_ledger prints.
+
+Add --check to test the site and its connections, and to see what the run would send. After an
+interruption, the same command continues the run. At a finished site, --serve offers the result to a
+neighbour that missed the end. --simulate trains the same run on one machine, from folders
 DIR/<site>/<class>/ or a label file with a site column:
 
     python -m experiments.site --simulate=DIR
@@ -54,6 +58,7 @@ from experiments._support import (
     saved_flags,
     site_batch_flag,
     site_flags,
+    site_ledger,
     site_task,
 )
 
@@ -80,12 +85,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         flagfile="read flags from this file",
     )
     connection_flags.define(values)
+    site_ledger.define(values)
     site_flags.define_settings(values, SETTINGS)
     values["workdir"].help = "run directory; default: runs/NAME with --name, otherwise a new one"
 
     def body() -> None:
         given = site_flags.given_settings(values, SETTINGS)
-        _run(given, connection_flags.given(values), values.simulate)
+        if values.show_ledger:
+            site_ledger.show(given, connection_flags.given(values))
+        else:
+            _run(given, connection_flags.given(values), values.simulate)
 
     return commands.run(body, values, argv, __doc__)
 
@@ -300,13 +309,13 @@ def _describe_traffic(measured: Mapping[str, Mapping[str, int]]) -> str:
 
 def _print_check(findings: Findings, connection: Connection) -> None:
     """Prints the state of each connection; raises ValueError if there is a problem."""
-    problems, facts = findings
+    problems, facts, refusal = findings
     for entry in connection.entries:
         if entry.name in problems:
             state = "FAILED" if problems[entry.name] else "ok"
             fingerprint = identity.fingerprint(entry.certificate)
             hosts.tell(f"{state:6}  {entry.name}  {entry.address or 'dials out'}  {fingerprint}")
-    if failures := dict.fromkeys(filter(None, problems.values())):
+    if failures := dict.fromkeys(filter(None, [refusal, *problems.values()])):
         raise ValueError(" ".join(failures))
     images = "" if facts else " Pass --data_dir to also check the images."
     hosts.tell(f"All neighbours are reachable and have the same settings.{images}")

@@ -4,6 +4,7 @@ The environment is set before jax is imported anywhere, as XLA reads it once.
 """
 
 import gc
+import itertools
 import os
 import socket
 import sys
@@ -47,6 +48,8 @@ jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 jax.config.update("jax_numpy_rank_promotion", "raise")
 
+_states = itertools.count()
+
 
 @pytest.fixture(scope="session", autouse=True)
 def eight_devices():
@@ -62,6 +65,24 @@ def no_data_of_this_machine():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fetch, "usual_places", list)
         yield
+
+
+def ledgers_in(factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(factory.getbasetemp() / f"state-{next(_states)}"))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def ledgers_of_fixtures(tmp_path_factory):
+    """Sites that a shared fixture starts must not write to the developer's ledgers."""
+    yield from ledgers_in(tmp_path_factory)
+
+
+@pytest.fixture(autouse=True)
+def ledgers_of_test(tmp_path_factory):
+    """Every test begins with empty default ledgers."""
+    yield from ledgers_in(tmp_path_factory)
 
 
 @pytest.fixture(scope="module", autouse=True)

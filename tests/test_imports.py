@@ -61,7 +61,7 @@ def test_each_layer_of_sites_imports_only_the_layers_below_it():
         }
 
     assert imported_by("_transport") == {"_core.limits"}
-    allowed = ("runs.checkpoints", "runs.storage", "data.floor", "data.site_batches")
+    allowed = ("runs.checkpoints", "runs.storage", "data.site_batches")
     higher = {x for x in imported_by("driver") if x.startswith(("sites", "runs", "data"))}
     assert higher and all(x.startswith(("sites._transport", *allowed)) for x in higher), higher
     assert not [x for x in imported_by("arrays") if x.startswith(("sites.images", "runs.config"))]

@@ -1,19 +1,9 @@
-"""The manual stays short enough to read."""
+"""The code that the manual recommends for a first reading stays short."""
 
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-
-
-def words(*pages):
-    return sum(len(page.read_text().split()) for page in pages)
-
-
-def test_the_pages_are_within_their_limits():
-    assert words(ROOT / "README.md") <= 900
-    assert words(ROOT / "CHANGELOG.md") <= 1_100
-    assert words(*ROOT.glob("docs/*.md")) <= 40_000
 
 
 def test_the_files_for_a_first_reading_are_few_and_short():

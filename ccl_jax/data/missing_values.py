@@ -56,6 +56,27 @@ def refuse_missing_in(name: str, values: Any, rows: Any = None) -> None:
     _refuse_first(name, values, is_missing(values), fix, rows)
 
 
+def refuse_missing_targets(name: str, targets: Any, mask: np.ndarray, rows: np.ndarray) -> None:
+    """Raises ValueError for NaN in the targets of the examples `rows`, unless its weight in `mask` is 0.
+
+    A finite loss does not show that NaN is handled: a conversion to an integer makes it the class 0.
+    """
+    for path, leaf in jax.tree.leaves_with_path(targets):
+        if not jnp.issubdtype(leaf.dtype, jnp.inexact) or not (is_nan := np.isnan(leaf)).any():
+            continue
+        is_counted = np.asarray(mask) != 0
+        if leaf.shape[: mask.ndim] != mask.shape:
+            is_counted = is_counted.reshape(*rows.shape, -1).any(axis=-1)
+        is_nan[~is_counted] = False
+        shape = (rows.size, *leaf.shape[rows.ndim :])
+        fix = (
+            "Remove the examples with a missing target. To use their other targets, replace the missing "
+            "values by numbers, and pass a mask for the loss as a further target."
+        )
+        array = f"The array targets{jax.tree_util.keystr(path)} of {name}"
+        _refuse_first(array, leaf.reshape(shape), is_nan.reshape(shape), fix, rows.ravel())
+
+
 def refuse_overflow(name: str, tree: Any, rows: Any = None) -> None:
     """Raises ValueError for a number that JAX's conversion to 32 bits would wrap or make infinite."""
     for leaf in jax.tree.leaves(tree):
@@ -104,7 +125,7 @@ def _refuse_first(name: str, values: Any, is_bad: np.ndarray, fix: str, rows: An
 
 
 class MissingValues:
-    """Reports the first value that is not finite. A model may mask it, so it is not an error.
+    """Refuses missing targets. Other values that are not finite may be masked, and cause one warning.
 
     The batches are checked instead of the whole arrays, which may be too large to read in advance.
     """
@@ -114,6 +135,7 @@ class MissingValues:
 
     def check(self, inputs: Any, labels: Any, mask: np.ndarray, rows: np.ndarray) -> None:
         """Checks arrays `[agents, batch, ...]` that hold the samples `rows [agents, batch]`."""
+        refuse_missing_targets("the dataset", labels, mask, rows)
         for name, tree in (("inputs", inputs), ("labels", labels)):
             for path, array in jax.tree.leaves_with_path(tree):
                 if self._has_warned or array.dtype.kind != "f" or np.isfinite(array).all():

@@ -52,7 +52,6 @@ def balanced_sizes(
     batch_size: int,
     gradient_seconds: Sequence[float] | np.ndarray,
     fixed_seconds: Sequence[float] | np.ndarray,
-    suffices: Callable[[list[int]], bool] = all,
 ) -> list[int]:
     """Returns the batch sizes with which the agents' steps take about the same time.
 
@@ -63,21 +62,16 @@ def balanced_sizes(
       batch_size: The run's batch size, which no agent exceeds.
       gradient_seconds: Each agent's time for the gradient of a whole batch.
       fixed_seconds: The rest of each agent's step, such as the optimizer, which no batch shortens.
-      suffices: Whether some sizes meet a minimum, such as that of masked sums. The smallest batches grow
-        until they do, or until they are whole.
     """
     fixed = np.asarray(fixed_seconds, float)
     per_example = np.maximum(gradient_seconds, 1e-12) / batch_size
     useful = np.ceil(np.round(_SHORTEST_GRADIENT * fixed / per_example, 6))
     fastest = np.min(fixed + batch_size * per_example)
-    for fewest in range(1, batch_size):
-        smallest = np.clip(useful, fewest, batch_size)
-        seconds = max(fastest, np.max(fixed + smallest * per_example))
-        fitting = np.floor(np.round((seconds - fixed) / per_example, 6))
-        sizes: list[int] = np.clip(fitting, smallest, batch_size).astype(int).tolist()
-        if suffices(sizes):
-            return sizes
-    return [batch_size] * len(fixed)
+    smallest = np.clip(useful, 1, batch_size)
+    seconds = max(fastest, np.max(fixed + smallest * per_example))
+    fitting = np.floor(np.round((seconds - fixed) / per_example, 6))
+    sizes: list[int] = np.clip(fitting, smallest, batch_size).astype(int).tolist()
+    return sizes
 
 
 def subsample(

@@ -27,6 +27,8 @@ from ccl_jax.privacy._clipping import noisy_mean
 from ccl_jax.privacy._copies import most_copies, records_of
 from ccl_jax.privacy._guarantee import (
     EXACT_SUMS,
+    EXAMPLE,
+    GROUP,
     INITIALIZED_FROM_DATA,
     STORED_STATISTICS,
     UNPROTECTED_START,
@@ -46,13 +48,16 @@ from ccl_jax.privacy._patients import require as require_patients
 from ccl_jax.privacy._runs import details as mechanism_details
 from ccl_jax.privacy._settings import (
     BATCH_NORM,
+    LARGEST_EPSILON,
     OF_EACH_SITE,
     PATIENT,
+    SENT_NEEDS,
     SHARED,
     check_centring,
     check_objective,
     colluders_of,
     unmet_centring_requirement,
 )
+from ccl_jax.privacy._totals import Spending, Total, totals
 
 __all__ = ["Mechanism", "PrivateBatch", "calibrate", "private_gradient", "with_secret"]

@@ -1,7 +1,9 @@
 """Privacy accounting, with the privacy loss distribution (PLD) accountant of dp-accounting."""
 
+import collections
 import functools
 import math
+from collections.abc import Sequence
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -28,29 +30,54 @@ class Sampling(NamedTuple):
     capacity: int
 
 
-@functools.lru_cache(maxsize=256)
+class Part(NamedTuple):
+    """`steps` Gaussian mechanisms on sampled batches, of data that hold a record `copies` times."""
+
+    noise_multiplier: float
+    sampling: Sampling
+    steps: int
+    copies: int = 1
+
+
+def parts_of(
+    noise_multiplier: float, sampling: Sampling, steps: int, statistics: float = 0.0
+) -> tuple[Part, ...]:
+    """Unless `statistics` is 0, it is the noise multiplier of one further mechanism on all examples."""
+    training = [Part(noise_multiplier, sampling, steps)] if steps else []
+    further = [Part(statistics, sampling._replace(rate=1), 1)] if statistics else []
+    return (*further, *training)
+
+
 def epsilon(
     noise_multiplier: float, sampling: Sampling, steps: int, delta: float, statistics: float = 0.0
 ) -> float:
-    """Returns the epsilon of `steps` Gaussian mechanisms on sampled batches.
+    """Returns the epsilon of one run; see `parts_of`."""
+    return composed_epsilon(parts_of(noise_multiplier, sampling, steps, statistics), delta)
 
-    Unless `statistics` is 0, it is the noise multiplier of one further mechanism on all examples.
+
+@functools.lru_cache(maxsize=256)
+def composed_epsilon(parts: tuple[Part, ...], delta: float) -> float:
+    """Returns an upper bound on the epsilon of all parts together, which may be infinite.
+
+    The bound is exact for full batches.
     """
-    if steps == 0:
-        return epsilon(statistics, sampling._replace(rate=1), 1, delta) if statistics else 0.0
-    if noise_multiplier == 0:
+    if not parts:
+        return 0.0
+    if not all(part.noise_multiplier for part in parts):
         return math.inf
-    if sampling.rate == 1:
-        # Without sampling, the steps compose to one Gaussian mechanism, whose epsilon is exact.
-        noise = noise_multiplier / math.sqrt(steps)
-        if statistics:
-            noise = (noise**-2 + statistics**-2) ** -0.5
-        return float(_dp_accounting().get_epsilon_gaussian(noise, delta))
-    event = _event(noise_multiplier, sampling, steps, statistics)
-    rough = _accountant(_GRID).compose(event).get_epsilon(delta)
+    if all(part.sampling.rate == 1 for part in parts):
+        return float(_dp_accounting().get_epsilon_gaussian(_joint_noise(parts), delta))
+    event = _event(parts)
+    accountant = _accountant(_GRID).compose(event)
+    if (copies := max(part.copies for part in parts)) > 1:
+        return _epsilon_of_copies(accountant, delta, copies)
+    rough = accountant.get_epsilon(delta)
     if not 0 < rough < 1:
         return float(rough)
-    grid = max(_GRID * rough, _largest_loss(noise_multiplier, sampling.rate) / _MOST_GRID_POINTS)
+    loss = max(
+        _largest_loss(x.noise_multiplier, x.sampling.rate) for x in parts if x.sampling.rate < 1
+    )
+    grid = max(_GRID * rough, loss / _MOST_GRID_POINTS)
     return float(min(rough, _accountant(grid).compose(event).get_epsilon(delta)))
 
 
@@ -65,7 +92,7 @@ def coarse_epsilon(
     if loss > _LARGEST_LOSS:
         # An example can displace another from a truncated batch, which doubles its influence.
         return epsilon(noise_multiplier / 2, sampling._replace(rate=1), steps, delta, statistics)
-    event = _event(noise_multiplier, sampling, steps, statistics)
+    event = _event(parts_of(noise_multiplier, sampling, steps, statistics))
     return float(_accountant(loss / _COARSE_GRID_POINTS).compose(event).get_epsilon(delta))
 
 
@@ -82,23 +109,8 @@ def scaled_epsilon(epsilon: float, delta: float, factor: float) -> float:
     return float(library.get_epsilon_gaussian(noise / factor, delta))
 
 
-@functools.lru_cache(maxsize=256)
-def epsilon_of_copies(
-    noise_multiplier: float,
-    sampling: Sampling,
-    steps: int,
-    delta: float,
-    copies: int,
-    statistics: float = 0.0,
-) -> float:
-    """Returns an upper bound on the epsilon of a record with copies, which may be infinite.
-
-    The bound is exact for full batches.
-    """
-    if sampling.rate == 1 or noise_multiplier == 0:
-        return epsilon(noise_multiplier / copies, sampling, steps, delta, statistics / copies)
-    accountant = _accountant(_GRID).compose(_event(noise_multiplier, sampling, steps, statistics))
-    # Group privacy: (e, d) for one record implies (k e, k exp((k - 1) e) d) for k records.
+def _epsilon_of_copies(accountant: Any, delta: float, copies: int) -> float:
+    """Group privacy: (e, d) for one record implies (k e, k exp((k - 1) e) d) for k records."""
     single_delta = delta
     while (single_delta := single_delta / 2) > _SMALLEST_DELTA:
         single = float(accountant.get_epsilon(single_delta))
@@ -150,15 +162,26 @@ def _largest_loss(noise_multiplier: float, rate: float) -> float:
     return float(np.logaddexp(math.log1p(-rate), math.log(rate) + without_sampling))
 
 
-def _event(noise_multiplier: float, sampling: Sampling, steps: int, statistics: float) -> Any:
-    library = _dp_accounting()
-    step = library.TruncatedSubsampledGaussianDpEvent(
-        sampling.dataset_size, sampling.rate, sampling.capacity, noise_multiplier
-    )
-    training = library.SelfComposedDpEvent(step, steps)
-    if not statistics:
-        return training
-    return library.ComposedDpEvent([library.GaussianDpEvent(statistics), training])
+def _joint_noise(parts: Sequence[Part]) -> float:
+    """Without sampling, all steps compose to one Gaussian mechanism with this noise multiplier."""
+    return sum(x.steps * (x.copies / x.noise_multiplier) ** 2 for x in parts) ** -0.5
+
+
+def _event(parts: Sequence[Part]) -> Any:
+    """Returns the event for one copy. Equal steps are combined, because each kind takes time."""
+    library, events = _dp_accounting(), []
+    if unsampled := [part._replace(copies=1) for part in parts if part.sampling.rate == 1]:
+        events.append(library.GaussianDpEvent(_joint_noise(unsampled)))
+    counts = collections.Counter[tuple[float, Sampling]]()
+    for part in parts:
+        if part.sampling.rate < 1:
+            counts[part.noise_multiplier, part.sampling] += part.steps
+    for (noise, sampling), steps in counts.items():
+        step = library.TruncatedSubsampledGaussianDpEvent(
+            sampling.dataset_size, sampling.rate, sampling.capacity, noise
+        )
+        events.append(library.SelfComposedDpEvent(step, steps))
+    return library.ComposedDpEvent(events)
 
 
 def _accountant(grid: float) -> Any:

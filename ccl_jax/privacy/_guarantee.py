@@ -109,14 +109,8 @@ def _bounded(
         )
     if copies > 1:
         repeated = f"a training record occurs {copies:,} times"
-        of_copies = _accounting.epsilon_of_copies(
-            mechanism.noise_multiplier,
-            mechanism.sampling,
-            steps,
-            mechanism.delta,
-            copies,
-            statistics,
-        )
+        parts = tuple(part._replace(copies=copies) for part in composed.parts)
+        of_copies = _accounting.composed_epsilon(parts, mechanism.delta)
         if of_copies > LARGEST_EPSILON:
             stated = _stated(mechanism.secret, epsilon, mechanism.delta, unit, *causes, *remarks)
             return not_private(stated, f"{repeated}. {fix_for_copies.removesuffix('.')}")

@@ -180,6 +180,17 @@ class Mechanism:
         """
         return _accounting.Sampling(self.sampling_rate, self.dataset_size, self._capacity)
 
+    @property
+    def parts(self) -> tuple[_accounting.Part, ...]:
+        """All steps and statistics as the accountant needs them.
+
+        :meta private:
+        """
+        steps = int(self.steps) + self.centring_steps
+        return _accounting.parts_of(
+            self.noise_multiplier, self.sampling, steps, self.statistics_noise
+        )
+
 
 def fewest_to_share(colluders: int) -> int:
     """Returns the smallest number of sites that can share the noise."""

@@ -31,8 +31,8 @@ BATCH_NORM = (
     "of a batch and are stored without noise. Use another normalisation, such as --norm=group."
 )
 
-# The needs of feature losses that agents send to their neighbours without noise.
-_SENT_NEEDS = {"class_sums", "neighbor_prototypes"}
+SENT_NEEDS = {"class_sums", "neighbor_prototypes"}
+"""The needs of feature losses that agents send to their neighbours without noise."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -243,7 +243,7 @@ def check_objective(
 
 
 def _why_not_private(loss: losses.FeatureLoss) -> str | None:
-    if _SENT_NEEDS.intersection((*loss.needs, *(loss.apart or ()))):
+    if SENT_NEEDS.intersection((*loss.needs, *(loss.apart or ()))):
         return "it sends class sums of features without noise"
     if loss.memory is not None:
         return "its memory carries examples over to later steps"

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ccl_jax.privacy._mechanism import calibrate
+from ccl_jax.privacy._mechanism import Mechanism, calibrate
 
 # Each statistic gets this part of the budget, measured as the inverse variance of the noise.
 _SHARE, _MOST = 0.05, 10
@@ -38,10 +38,21 @@ class Releases:
     stored: dict[str, Any]
 
     @property
+    def budget(self) -> Mechanism:
+        """The one Gaussian mechanism that would spend the whole budget of the run."""
+        return calibrate(self.epsilon, steps=1, dataset_size=1, delta=self.delta)
+
+    @property
     def noise_multiplier(self) -> float:
         """The noise of one site in one statistic. It does not depend on the data."""
-        whole = calibrate(self.epsilon, steps=1, dataset_size=1, delta=self.delta)
-        return whole.noise_multiplier / math.sqrt(_SHARE)
+        return self.budget.noise_multiplier / math.sqrt(_SHARE)
+
+    @property
+    def id(self) -> str:
+        """Identifies the statistics of this run by the noise of the first; "" if there are none yet."""
+        for _, values in self.stored.values():
+            return hashlib.sha256(repr(values).encode()).hexdigest()[:16]
+        return ""
 
     def noisy(self, name: str, exact: np.ndarray, sensitivity: float) -> np.ndarray:
         """Adds noise to an array, which one example or group changes by `sensitivity` in l2 norm."""

@@ -263,7 +263,7 @@ def score_task(
         # Other examples give another split, and so does the earlier rule for private runs.
         has_other_split = has_changed and not dataset.train.may_be_random
         if config.dp_epsilon:
-            has_other_split = has_changed or not formats.is_current(settings)
+            has_other_split = has_changed or not formats.has_current_rules(settings)
         if has_other_split and (splits[0].name == "train" or dataset.is_table):
             raise ValueError(
                 f"The task now holds out other examples than when {files.path} was trained, so the "
@@ -294,11 +294,12 @@ def _read_task_again(files: RunDirectory, config: Config) -> tasks.TaskDataset:
         leaves = [np.array(x) if isinstance(x, list) else x for x in sums[call]]
         return jax.tree.unflatten(jax.tree.structure(values), leaves)
 
-    site = tasks.Site(total=total, preprocessing=stored.preprocessing if stored else None)
+    preprocessing = stored.preprocessing if stored else None
+    site = tasks.Site(total=total, preprocessing=preprocessing, has_sums=bool(sums))
     if site_task_file.exists(files):
         of_site = site_task_file.read(files)
         site = site._replace(name=of_site.name, number=of_site.number)
-    dataset = sources.read_task(config, site)
+    dataset = sources.read_task(config.replace(resume=False), site)
     tasks.columns.check(dataset.columns, _columns(files), str(files.path))
     return dataset
 

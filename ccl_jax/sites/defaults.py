@@ -1,17 +1,22 @@
 """The method, the masks and the batch size that the commands for sites choose by default."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+
+import numpy as np
 
 from ccl_jax import algorithms, privacy
 from ccl_jax.algorithms import tree_all_reduce
-from ccl_jax.data import floor
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
-from ccl_jax.sites.driver import consent
+from ccl_jax.sites.driver import consent, disclosure
 from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.training.secure_sums import FEWEST_SITES
 
 _OPTIONS_OF_SGD = {"momentum", "nesterov", "weight_decay"}
+
+# Larger batches make it harder to recover an example from a total, although no size prevents it.
+_EXAMPLES_OF_OTHER_SITES = 16
 
 
 def with_masks(config: Config, given: Collection[str], sites: int) -> Config:
@@ -31,30 +36,48 @@ def with_masks(config: Config, given: Collection[str], sites: int) -> Config:
     return config.replace(secure_sums=can_mask)
 
 
-def with_floor(
-    batch_size: int, sizes: floor.ShardSizes, min_sites: int | None
+def masked_batch_size(
+    usual: int, shards: Sequence[Sequence[int]], min_sites: int | None
 ) -> tuple[int, list[str]]:
-    """Raises a default batch size if a masked total would hold too few examples, and notes that."""
-    absent = max(0, len(sizes) - (min_sites or len(sizes)))
-    size = floor.batch_size_from(batch_size, sizes, absent) or floor.batch_size_from(
-        batch_size, sizes
-    )
-    if size is None or size == batch_size:
-        return batch_size, []
-    note = (
-        f"batch_size is {size}, so that every masked total holds at least "
-        f"{floor.FEWEST_OTHER_EXAMPLES} examples of other sites."
-    )
-    return size, [note]
+    """Returns the default batch size of masked sums, and a note if it exceeds the `usual` one.
+
+    The size grows, if that helps, until each site's total includes a number of examples from two others.
+
+    Args:
+      usual: The default without masks.
+      shards: For each site, the number of training examples of each of its agents.
+      min_sites: The value of --min_sites.
+    """
+    largest = max(map(max, shards))
+    # For each number of steps per epoch, the smallest size has the longest last batch.
+    sizes = [usual, *(-(-largest // steps) for steps in range(-(-largest // usual) - 1, 0, -1))]
+    for present in (min_sites or len(shards), len(shards)):
+        for size in sizes:
+            others = np.sort(_smallest_batches(shards, size))[:present][:-1]
+            if others.sum() >= _EXAMPLES_OF_OTHER_SITES and np.count_nonzero(others) >= 2:
+                note = f"batch_size is {size}, so that masked totals hide single examples better."
+                return size, [note] * (size != usual)
+    return usual, []
 
 
-def safeguards(config: Config, connection: Connection) -> consent.Safeguards:
-    """Returns the protection of a run's messages; `agents` counts those of all sites."""
-    of_method = preparation.obstacles_to_masks(config)
+def disclosure_of_steps(config: Config, connection: Connection) -> Disclosure:
+    """Returns the messages of a run's training steps; `agents` counts those of all sites."""
+    objective, of_method = preparation.outline_step(config)
     obstacles = consent.obstacles_to_masks(connection.entries, of_method, config.secure_sums)
     colluders = privacy.colluders_of(config.dp_noise, config.dp_colluders)
     consent.check_shared_noise(colluders, obstacles)
-    return consent.Safeguards(obstacles, is_private=config.dp_epsilon is not None)
+    is_private = config.dp_epsilon is not None
+    contents = disclosure.of_steps(objective, not obstacles, is_private)
+    return Disclosure("run", contents, obstacles, is_private=is_private)
+
+
+def _smallest_batches(shards: Sequence[Sequence[int]], batch_size: int) -> np.ndarray:
+    """Returns each site's smallest number of examples in a step; see `feeds.order_of_agent`."""
+    sizes = np.concatenate(shards)
+    batches = -(-sizes // batch_size)
+    steps = batches.max()
+    fewest = sizes - (steps - 1) * batch_size if batches.min() == steps else sizes // steps
+    return np.bincount(np.repeat(np.arange(len(shards)), list(map(len, shards))), fewest)
 
 
 def _suits_exact_sums(config: Config, given: Collection[str], sites: int) -> bool:

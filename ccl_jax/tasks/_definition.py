@@ -375,7 +375,7 @@ def optional_parameters(read: ReadFn) -> list[str]:
     except (TypeError, ValueError):
         return []
     names: tuple[str, ...] = ("sum_over_sites", "mean_over_sites", "site", "place", *SETTINGS)
-    names += TEXT_SETTINGS if {"place", "text_column"} <= set(parameters) else ()
+    names += TEXT_SETTINGS if "place" in parameters else ()
     return [name for name in names if name in parameters]
 
 

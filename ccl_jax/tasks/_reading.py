@@ -30,22 +30,22 @@ class Site(NamedTuple):
       number: Its position among the sites, in the order of their names.
       total: `total(values, call)` returns the sum over all sites for a call, counted from 0.
       sites: The number of real sites that `total` covers.
-      trusts_peers: Whether the site has given its consent.
       preprocessing: That of a stored run, which the task then uses instead of computing one.
+      has_sums: Whether a stored run has used sums over sites.
       is_check: Whether a real site only checks its setup, without summing over the others.
       releases: Adds noise to the sums of `mean_over_sites`; None if they are exact.
-      noisy_total: Like `total`, for such sums.
+      noisy_total: Like `total`, for such sums. Its third argument tells whether they protect groups.
     """
 
     name: str | None = None
     number: int = 0
     total: Callable[[PyTree, int], PyTree] = lambda values, call: values
     sites: int = 1
-    trusts_peers: bool = False
     preprocessing: Mapping[str, Any] | None = None
+    has_sums: bool = False
     is_check: bool = False
     releases: Releases | None = None
-    noisy_total: Callable[[PyTree, int], PyTree] = lambda values, call: values
+    noisy_total: Callable[[PyTree, int, bool], PyTree] = lambda values, call, has_groups: values
 
 
 def load(
@@ -80,10 +80,15 @@ def load(
         if site.releases is None:
             return bounded.mean(*sum_over_sites(bounded.in_units(bounded.sums)))
         if site.is_check:  # A check must release nothing.
+            sum_over_sites(())  # As in the run, each mean counts as one sum.
             return bounded.middle
         name, sensitivity = f"mean {len(calls)}", math.sqrt(bounded.sums.size)
         noisy = bounded.in_units(site.releases.noisy(name, bounded.sums, sensitivity))
-        return bounded.mean(*sum_over_sites(noisy, site.noisy_total))
+
+        def total(values: PyTree, call: int) -> PyTree:
+            return site.noisy_total(values, call, bounded.has_groups)
+
+        return bounded.mean(*sum_over_sites(noisy, total))
 
     def read(path: Path | None) -> TaskData:
         for earlier in (sums, calls, means):  # The function may have failed in another folder.

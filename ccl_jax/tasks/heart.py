@@ -2,7 +2,8 @@
 
 The data are UCI's Heart Disease, by Janosi, Steinbrunn, Pfisterer and Detrano (CC BY 4.0). A logistic
 regression predicts the disease from 13 inputs. The task "heart" standardises them with the statistics of
-all training rows, and "heart-flamby" with those of each hospital, as FLamby does.
+all training rows, and "heart-flamby" with those of each hospital, as FLamby does. With differential
+privacy, "heart" uses public constants instead.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,6 +17,7 @@ from flax import linen as nn
 
 from ccl_jax.data.fetch import Download, File
 from ccl_jax.tasks._definition import TaskData, register
+from ccl_jax.tasks._reading import Site
 
 OWN_SCALING = "heart-flamby"
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
@@ -34,6 +36,20 @@ DOWNLOAD = Download(
 
 Rows = tuple[np.ndarray, np.ndarray]
 Sum = Callable[[Any], Any]
+
+# A typical value and spread of each input for adult cardiac patients, from general knowledge.
+_TYPICAL = {
+    "age": (55, 10),
+    "sex": (0.5, 0.5),
+    "resting blood pressure": (130, 20),
+    "cholesterol": (200, 100),
+    "high blood sugar": (0.5, 0.5),
+    "highest heart rate": (140, 25),
+    "angina during exercise": (0.5, 0.5),
+    "ST depression": (1, 1),
+    **{f"chest pain of type {kind}": (0.25, 0.5) for kind in (2, 3, 4)},
+    **{f"resting ECG of type {kind}": (0.25, 0.5) for kind in (1, 2)},
+}
 
 
 def read_hospital(folder: Path, hospital: str) -> tuple[Rows, Rows]:
@@ -82,20 +98,17 @@ def _hospitals_at(folder: Path, site: str | None) -> Sequence[str]:
     return [x for x in HOSPITALS if (folder / f"processed.{x}.data").exists()] or HOSPITALS
 
 
-def read(
-    folder: Path,
-    has_shared_scaling: bool,
-    sum_over_sites: Sum = _unchanged,
-    site: str | None = None,
-) -> TaskData:
-    """Returns the standardised rows of all hospitals, or of those at a real site."""
+def read(folder: Path, scaling: Callable[[np.ndarray], Rows] | None, site: str | None) -> TaskData:
+    """Returns the standardised rows of all hospitals, or of those at a real site.
+
+    `scaling` maps all training inputs to a mean and a deviation. With None, each hospital uses its own.
+    """
     hospitals = _hospitals_at(folder, site)
     train, test = zip(*(read_hospital(folder, hospital) for hospital in hospitals), strict=True)
-    if has_shared_scaling:
-        pooled = np.concatenate([inputs for inputs, _ in train])
-        scalings = [_mean_and_deviation(pooled, sum_over_sites)] * len(hospitals)
-    else:
+    if scaling is None:
         scalings = [_mean_and_deviation(inputs) for inputs, _ in train]
+    else:
+        scalings = [scaling(np.concatenate([inputs for inputs, _ in train]))] * len(hospitals)
 
     def join(split: tuple[Rows, ...]) -> Rows:
         scaled = [
@@ -129,10 +142,20 @@ MODEL = nn.Dense(1, kernel_init=nn.initializers.variance_scaling(1 / 3, "fan_in"
     download=DOWNLOAD,
 )
 def with_shared_scaling(
-    data_dir: Path, sum_over_sites: Sum = _unchanged, site: str | None = None
+    data_dir: Path,
+    sum_over_sites: Sum = _unchanged,
+    place: Site = Site(),  # noqa: B008
+    dp_epsilon: float | None = None,
 ) -> TaskData:
     """Standardises all hospitals alike, which keeps the differences between their patients."""
-    return read(data_dir, has_shared_scaling=True, sum_over_sites=sum_over_sites, site=site)
+
+    def scaling(inputs: np.ndarray) -> Rows:
+        if dp_epsilon is None or place.has_sums:
+            return _mean_and_deviation(inputs, sum_over_sites)
+        mean, deviation = np.transpose(list(_TYPICAL.values()))
+        return mean, deviation
+
+    return read(data_dir, scaling, place.name)
 
 
 @register(
@@ -145,4 +168,4 @@ def with_shared_scaling(
 )
 def with_own_scaling(data_dir: Path, site: str | None = None) -> TaskData:
     """Standardises each hospital with its own training rows."""
-    return read(data_dir, has_shared_scaling=False, site=site)
+    return read(data_dir, None, site)

@@ -32,6 +32,8 @@ _TEXTS = {
     "proxy": "HTTP proxy through which this site dials its neighbours, as http://HOST:PORT or "
     "http://USER:PASSWORD@HOST:PORT; the password is not saved",
     "site_batch_size": site_batch_flag.HELP,
+    "ledger": "file in which this site records what it sends, one for each set of patients; default: "
+    "~/.local/state/ccl_jax/ledgers/NAME.jsonl",
 }
 _PATHS = ("sites", "key")
 _NAMES = (
@@ -41,17 +43,22 @@ _NAMES = (
     "patience",
     "min_sites",
     "trust_peers",
+    "dp_total_epsilon",
     "early_stopping",
     "alone",
 )
 _NOT_OF_LINKS = {"site_batch_size", "early_stopping", "alone"}
+_OF_REAL_SITES = {
+    *("name", "key", "listen", "proxy", "check", "serve", "min_sites"),
+    *("trust_peers", "ledger", "dp_total_epsilon"),
+}
 
 
 def define(values: flags.FlagValues) -> None:
     """Adds the flags."""
     for name, text in _TEXTS.items():
         flags.DEFINE_string(name, None, text, flag_values=values)
-    text = "test this site, its connections and the neighbours' settings, without training"
+    text = "test this site, its connections and the settings, and print what the run would send"
     flags.DEFINE_bool("check", False, text, flag_values=values)
     text = "at a finished site: offer the result to a neighbour that missed the end of the run"
     flags.DEFINE_bool("serve", False, text, flag_values=values)
@@ -66,10 +73,12 @@ def define(values: flags.FlagValues) -> None:
     )
     flags.DEFINE_integer("min_sites", None, text, flag_values=values)
     text = (
-        "accept that the other sites could reconstruct this site's examples; every site must pass it "
-        "for gossip, CCL, compression, two sites or very small batches, unless the run is private"
+        "accept that the other sites could recover this site's examples; every site must pass it, "
+        "unless differential privacy covers all messages"
     )
     flags.DEFINE_bool("trust_peers", False, text, flag_values=values)
+    text = "refuse a run with which all runs in the ledger would exceed this epsilon; default: no limit"
+    flags.DEFINE_float("dp_total_epsilon", None, text, flag_values=values)
     text = (
         "for a task: end after this many epochs without a lower pooled validation loss, and keep the "
         "best model; holds out the fraction --validation of the training examples, by default 0.2"
@@ -110,10 +119,7 @@ def read_site_file(
 ) -> site_file.SiteFile | None:
     """Reads the file of --sites, if there is one, and checks that the other flags fit."""
     if "sites" not in connecting:
-        for name in sorted(
-            connecting.keys()
-            & {"name", "key", "listen", "proxy", "check", "serve", "min_sites", "trust_peers"}
-        ):
+        for name in sorted(connecting.keys() & _OF_REAL_SITES):
             raise ValueError(f"--{name} requires --sites. Pass the site file, or remove --{name}.")
         return None
     file = site_file.read(Path(connecting["sites"]))
@@ -146,6 +152,8 @@ def connection(
     if config.resume:
         found = run_identity.with_saved_agents(found, RunDirectory(config.workdir or ""))
     saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
+    if "ledger" in saved:
+        saved["ledger"] = str(found.ledger)
     if "proxy" in saved:
         saved["proxy"] = without_password(saved["proxy"])
     text = connecting.get("site_batch_size")

@@ -44,9 +44,7 @@ def simulate(
     """Trains the clients of a task as sites; `names` are those of a site file."""
     if "site_batch_size" in connecting:
         raise ValueError("The simulation of a task does not support --site_batch_size. Remove it.")
-    chosen, dataset = site_tasks.simulated(
-        config, given, connecting.get("min_sites"), bool(connecting.get("trust_peers"))
-    )
+    chosen, dataset = site_tasks.simulated(config, given, connecting.get("min_sites"))
     if names is not None and list(dataset.client_names) != list(names):
         raise ValueError(
             f"The site file lists {', '.join(names)}, but the task has the clients "
@@ -94,9 +92,7 @@ def _in_terms_of_flags() -> Iterator[None]:
     try:
         yield
     except (Stopped, ValueError) as error:
-        text = str(error).replace("Repeat the call", "Repeat the command")
-        keep_scores = "pass share_validation=False, which excludes early_stopping"
-        error.args = (text.replace(keep_scores, "remove --early_stopping"),)
+        error.args = (str(error).replace("Repeat the call", "Repeat the command"),)
         raise
 
 

@@ -122,6 +122,7 @@ def _run_site(options: argparse.Namespace) -> None:
             patience=3600,
             progress=False,
             trust_peers=True,
+            ledger=options.folder / "ledger.jsonl",
         )
 
 

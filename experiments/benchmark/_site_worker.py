@@ -98,7 +98,8 @@ def train_at_site(
         workdir=folder / f"site{rank}",
         on_step=lambda *_: tick(),
         progress=False,
-        trust_peers=kind != "secure-sums",
+        trust_peers=True,
+        ledger=folder / "ledger.jsonl",
     )
     return sum(link["sent"] for link in result.summary["measured_bytes"].values())
 

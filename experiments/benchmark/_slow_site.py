@@ -136,6 +136,8 @@ def _train(options: argparse.Namespace, folder: Path, name: str, variables: Any)
         # A callback gets a copy of the state, which would delay the slow site further.
         on_step=(lambda *_: times.append(time.monotonic())) if name == _NAMES[0] else None,
         progress=False,
+        trust_peers=True,
+        ledger=folder / "ledger.jsonl",
     )
     if name == _NAMES[0]:
         test = tuple(np.load(folder / "test.npz").values())

@@ -74,6 +74,7 @@ def _train(folder: Path, wait_seconds: float, read_threads: int, name: str) -> f
         on_step=lambda *_: times.append(time.perf_counter()),
         progress=False,
         trust_peers=True,
+        ledger=folder / "ledger.jsonl",
         read_threads=read_threads,
     )
     # The last step includes a checkpoint.

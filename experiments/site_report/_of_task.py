@@ -184,6 +184,6 @@ def _method(run: preparation.Run, rows: Mapping[str, Mapping[str, Comparison]]) 
         sentences.append(
             "cannot tell: the test set is too small, or the metric is undefined (nan), as for one class."
         )
-    if not config.secure_sums and config.dp_epsilon is None:
-        sentences.append("Without masks, real sites would each need --trust_peers.")
+    if config.dp_epsilon is None:
+        sentences.append("Without differential privacy, real sites would each need --trust_peers.")
     return _text.paragraph(" ".join(sentences))

@@ -204,7 +204,6 @@ class SubsetTrainer:
         sites = description.Sites(
             tuple(description.Site("", (), len(shard), 0, 1, colluders) for shard in shards),
             here=tuple(range(len(shards))),
-            is_masked=config.secure_sums,
         )
         config = config.replace(batch_size=requested)
         batch_size, _ = description.choose_batch_size(config, partition, sites)

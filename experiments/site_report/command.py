@@ -97,8 +97,8 @@ _SAME_FOLDS = 0
 _TABLES = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".xlsx", ".parquet")
 
 _NEEDS_CONSENT = (
-    "With these sites and settings, masks cannot hide a site's images from the others, so real sites "
-    "would each need --trust_peers."
+    "Real sites would each need --trust_peers for this run, because the others could recover their "
+    "images. With --dp_epsilon and --class_names, they need no consent."
 )
 
 
@@ -261,7 +261,7 @@ def _collect_images(run: Run, names: tuple[str, ...], cross_validate: bool | Non
                 "note: Testing on the given test images. --cross_validate tests on all images."
             )
     images = Images.collect(dataset, run.data.sites, names, cross_validate)
-    is_stored = config.resume and not formats.is_current(run.directory.settings())
+    is_stored = config.resume and not formats.has_current_rules(run.directory.settings())
     has_moved_tests = images.folds[len(dataset.train_labels) :].any()
     if is_stored and (images.has_copies_across_groups or has_moved_tests):
         raise ValueError(
@@ -335,7 +335,7 @@ def _write_report(
         parts = ["\n".join(_text.headline(rows[-1])), method, _text.site_table(rows)]
         parts += [_text.class_table(alone, together), _text.conclusion(rows)]
         parts.append(_text.personal_table(personal, run.privacy is not None))
-        if site_runs.needs_consent(run):
+        if run.privacy is None:
             parts.append(_text.paragraph(_NEEDS_CONSENT))
         draw = functools.partial(_figure.sites, personal)
     if guarantee := final_models.guarantee(workdir):

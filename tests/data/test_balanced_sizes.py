@@ -22,10 +22,3 @@ from ccl_jax.data.site_batches import balanced_sizes
 )
 def test_every_agent_takes_the_largest_batch_that_fits(gradient, fixed, expected):
     assert balanced_sizes(32, gradient, fixed) == expected
-
-
-def test_a_minimum_lengthens_the_step_for_all_agents():
-    times = ([0.1, 0.8, 1.6], [0, 0, 0])
-    assert balanced_sizes(32, *times) == [32, 4, 2]
-    assert balanced_sizes(32, *times, lambda sizes: sum(sizes[1:]) >= 16) == [32, 12, 6]
-    assert balanced_sizes(32, *times, lambda _: False) == [32, 32, 32]

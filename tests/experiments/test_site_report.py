@@ -211,13 +211,8 @@ def test_the_report_prints_the_differences_on_which_it_recommends(root, printed)
     assert float(shown) == pytest.approx(float(total["other_sites_images_personal"]), abs=0.06)
 
 
-def test_the_report_says_if_real_sites_would_need_consent(root, printed, tmp_path, capsys):
-    assert "--trust_peers" not in printed
-    for name in SITES[:2]:
-        shutil.copytree(root / "data" / name, tmp_path / "data" / name)
-    flags = ("--nofigures", "--nocross_validate", "--epochs=1")
-    assert report(root, tmp_path / "data", tmp_path / "report", *flags) == 0
-    assert "--trust_peers" in capsys.readouterr().out
+def test_the_report_says_that_real_sites_would_need_consent(printed):
+    assert "--trust_peers" in printed
 
 
 def test_the_guarantee_of_a_report_names_the_model_that_it_covers():

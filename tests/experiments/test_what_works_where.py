@@ -52,9 +52,9 @@ def run(tmp_path, registries):
         if command == "train":
             argv = [*of_site("a"), "--agents=2", "--devices=1", "--partition=iid"]
             return {cli.run_main(train.main, train.DEFAULTS, None, argv)}, tmp_path / folder / "a"
-        # Two sites need consent, unless the run is private.
+        # Sites need consent, unless the run is private.
         connection = [f"--sites={tmp_path}/sites.toml", f"--trust_peers={PRIVATE not in flags}"]
-        connection.append("--noalone")
+        connection += ["--noalone", *["--class_names=0,1"] * (data != "task")]
         sites = [[*of_site(x)[1:], *connection, f"--name={x}"] for x in "ab"]
         return set(real_sites.exit_codes_in_threads(sites)), tmp_path / folder / "a"
 

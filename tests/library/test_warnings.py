@@ -188,6 +188,19 @@ def test_batches_name_the_first_missing_value_once(is_private):
     assert len(warned) == 1
 
 
+def test_a_missing_target_is_refused_unless_its_weight_is_0():
+    inputs, targets, weights = np.ones((4, 2)), np.zeros((4, 3)), np.ones((4, 3))
+    targets[2, 1], weights[2, 1], shards = np.nan, 0, [[0, 1], [2, 3]]
+    assert len(list(ccl_jax.batches(inputs, targets, shards, 2, weights=weights))) == 1
+    mechanism = ccl_jax.privacy.calibrate(3.0, steps=1, dataset_size=2)
+    for batches in (
+        ccl_jax.batches(inputs, targets, shards, 2, weights=weights.max(axis=1)),
+        ccl_jax.private_batches(inputs, targets, shards, mechanism),
+    ):
+        with pytest.raises(ValueError, match=r"targets of the dataset has nan at .* \[2, 1\]"):
+            list(batches)
+
+
 def test_batches_warn_that_a_mask_is_ignored():
     inputs = np.ma.masked_equal([[1.0], [2.0], [-9999.0], [4.0]], -9999)
     with pytest.raises(ValueError, match=r"masked value at the position \[2, 0\]"):

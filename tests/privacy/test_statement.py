@@ -15,9 +15,10 @@ from ccl_jax import privacy, tasks
 from ccl_jax.privacy import _accounting
 from ccl_jax.runs.preparation import protection, run_data, sources
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.sites.arrays import _guarantee
+from ccl_jax.sites.arrays import _disclosure
 from ccl_jax.sites.arrays._data import SiteData
 from ccl_jax.sites.driver import stored_sums
+from ccl_jax.training.library import step_parts
 from experiments.study import run_identity
 
 pytest.importorskip("dp_accounting")
@@ -89,9 +90,9 @@ def test_repeated_images_raise_the_stated_epsilon():
 def test_the_bound_for_copies_in_sampled_batches_is_safe():
     # At this rate, nearly every batch is full.
     mechanism = privacy.Mechanism(noise_multiplier=8, steps=4, dataset_size=50, sampling_rate=0.999)
-    arguments = (8, mechanism.sampling, 4, 1e-5)
+    parts = (_accounting.Part(8, mechanism.sampling, 4, copies=2),)
     exact = gaussian_epsilon(mechanism, 2)
-    assert exact < _accounting.epsilon_of_copies(*arguments, 2) < 1.1 * exact
+    assert exact < _accounting.composed_epsilon(parts, 1e-5) < 1.1 * exact
     stated = privacy.guarantee_of_task(mechanism, 1, agents=1, copies=500)
     assert not stated.private and "occurs 500 times" in stated.statement
 
@@ -154,8 +155,12 @@ def test_study_records_keep_their_identity():
 def test_a_site_states_its_repeated_rows_and_its_exact_sums(tmp_path):
     mechanism, directory = privacy.calibrate(1.0, steps=3, dataset_size=50), RunDirectory(tmp_path)
     data = SiteData((X[REPEATED], Y[REPEATED]), None, None, 50, 0, mechanism)
-    stated = _guarantee.of_site(mechanism, 3, data, directory)
-    assert stated.private
+    ring = ccl_jax.graphs.make("ring", 3)
+    _, step = ccl_jax.make_train_step(lambda w, x: x @ w, ring, learning_rate=1, privacy=mechanism)
+    arguments = (step_parts.of(step), [], 3, data, None, directory)
+    sent, stated = _disclosure.of_run(*arguments)
+    assert stated.private and sent.spending.copies == 3 and not sent.exact
     assert stated.epsilon == pytest.approx(gaussian_epsilon(mechanism, 3), abs=0.01)
-    stored_sums.write(directory, "scale", stored_sums.StoredSum({}, "", is_confirmed=True))
-    assert not _guarantee.of_site(mechanism, 3, data, directory).private
+    stored_sums.write(directory, "scale", stored_sums.StoredSum({}, "", True, is_exact=True))
+    sent, stated = _disclosure.of_run(*arguments)
+    assert not stated.private and sent.exact

@@ -50,7 +50,7 @@ def test_a_stored_run_without_masks_needs_consent_only_until_it_has_finished(fol
     train = functools.partial(site_program.train, "tree-all-reduce", folder, passes_state=False)
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         calls = [pool.submit(train, name, trust_peers=name == "a") for name in "ab"]
-        assert all("could reconstruct" in str(call.exception()) for call in calls)
+        assert all("could recover" in str(call.exception()) for call in calls)
         assert all(result.summary["complete"] for result in pool.map(train, "ab"))
     head = train("b", trust_peers=False).consensus[0]["head"]
     np.testing.assert_allclose(head, HEADS["tree-all-reduce"], atol=1e-5)

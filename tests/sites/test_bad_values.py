@@ -69,10 +69,6 @@ def masked_error(predictions, targets):
     return jnp.where(jnp.isnan(targets), 0, (predictions - jnp.nan_to_num(targets)) ** 2)
 
 
-def masked_too_late(predictions, targets):
-    return jnp.where(jnp.isnan(targets), 0, (predictions - targets) ** 2)
-
-
 def fills_first_column(w, x):
     return linear(w, x.at[:, 0].set(jnp.nan_to_num(x[:, 0])))
 
@@ -91,7 +87,17 @@ REFUSED = {
     "target": ((X, changed(Y, 20, -np.inf)), {}, "an infinite value in row 20 of the targets"),
     "float64": ((changed(X, (2, 2), 1e300, float), Y), {}, "an infinite value in row 2, column 2"),
     "source": (Source(changed(X, (23, 0), np.nan), Y), {}, "(NaN) in row 23, column 0"),
-    "gradient": ((X, changed(Y, 5, np.nan)), {"loss": masked_too_late}, "row 5 of the targets"),
+    "masked target": (
+        (X, changed(Y, 5, np.nan)),
+        {"loss": masked_error},
+        "nan at the position [5]",
+    ),
+    "target of a source": (Source(X, changed(Y, 23, np.nan)), {}, "nan at the position [23]"),
+    "validation target": (
+        (X, Y),
+        {"validation": (X, changed(Y, 5, np.nan))},
+        "targets of validation has nan",
+    ),
     "one column": (
         (changed(WITH_GAPS, (19, 2), np.nan), Y),
         {"model": fills_first_column},
@@ -141,7 +147,7 @@ def test_an_ignored_mask_is_reported(folder, offline):
 
 def test_the_row_of_a_missing_or_large_class_label_is_named(folder, offline):
     program, x, y = array_sites.classifier(), array_sites.X, array_sites.Y
-    with pytest.raises(ValueError, match=r"\(NaN\) in row 8 of the targets"):
+    with pytest.raises(ValueError, match=r"targets of data has nan at the position \[8\]"):
         array_sites.train(program, folder, "a", data=(x, changed(y, 8, np.nan, float)))
     with pytest.raises(ValueError, match="the label 2 in row 31, but"):
         array_sites.train(program, folder, "a", validation=(x, changed(y, 31, 2)))
@@ -150,7 +156,11 @@ def test_the_row_of_a_missing_or_large_class_label_is_named(folder, offline):
 BAD = (changed(X, (13, 1), np.nan), Y)
 PRIVATE = ccl_jax.privacy.Mechanism(noise_multiplier=1.0, steps=9, dataset_size=24)
 ACCEPTED = {
-    "masked by the loss": ((X, changed(Y, np.s_[::3], np.nan)), {"loss": masked_error}, None),
+    "target of weight 0": (
+        (X, changed(Y, 3, np.nan), changed(np.ones(24), 3, 0)),
+        {"loss": masked_error},
+        None,
+    ),
     "filled by the model": ((WITH_GAPS, Y), {"model": fills_first_column}, None),
     "ignored label": ((X, changed(IDS[:, 0], 3, -100)), CLASSIFIER, None),
     "weight 0": (

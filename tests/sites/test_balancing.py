@@ -52,9 +52,9 @@ def stored_sizes(folder, names="abc"):
     return [RunDirectory(folder / x).read_json("site.json")["site_batch_size"] for x in names]
 
 
-def entry(gradient, fixed=0.0, *, balances=True, size=32, min_sites=0, agents=1, follow=0.0):
-    speed = balancing.Speed(gradient, fixed, size, size * agents, min_sites, follow)
-    return {"balances": balances, "speed": speed._asdict(), "facts": {"agents": agents}}
+def entry(gradient, fixed=0.0, *, balances=True, size=32, follow=0.0):
+    speed = balancing.Speed(gradient, fixed, size, follow)
+    return {"balances": balances, "speed": speed._asdict()}
 
 
 @pytest.mark.parametrize(
@@ -71,11 +71,6 @@ def entry(gradient, fixed=0.0, *, balances=True, size=32, min_sites=0, agents=1,
         # A site that keeps its batch sets the pace, but not if a smaller batch makes it the fastest.
         ([entry(1.0), entry(8.0), entry(4.0, balances=False)], [32, 16, 32]),
         ([entry(1.0), entry(1.0), entry(0.1, balances=False, size=2)], [32, 32, 32]),
-        # The floor is 16 examples besides those of the largest site and of the absent ones.
-        ([entry(1.0, min_sites=3), entry(16.0), entry(16.0)], [32, 8, 8]),
-        ([entry(1.0, min_sites=3), entry(16.0, agents=2), entry(16.0, agents=2)], [32, 4, 4]),
-        ([entry(1.0, min_sites=4), entry(1.0), entry(16.0), entry(16.0)], [32, 32, 2, 2]),
-        ([entry(1.0, min_sites=3), entry(1.0), entry(16.0), entry(16.0)], [32, 32, 8, 8]),
     ],
 )
 def test_sizes(roster, expected):
@@ -86,6 +81,13 @@ def test_sizes(roster, expected):
 def test_an_invalid_speed_is_recognized(change):
     speed = entry(1.0)["speed"]
     assert balancing.is_valid_speed(speed) and not balancing.is_valid_speed(speed | change)
+
+
+def test_a_stored_speed_of_format_9_gives_the_same_sizes():
+    roster = [entry(1.0), entry(8.0)]
+    roster = [x | {"speed": x["speed"] | {"per_step": 32, "min_sites": 0}} for x in roster]
+    assert all(balancing.is_valid_speed(x["speed"]) for x in roster)
+    assert balancing.sizes(roster, nx.path_graph(2), 32) == [32, 4]
 
 
 def test_only_stages_that_read_the_batch_count_as_the_gradient(monkeypatch):
@@ -121,7 +123,7 @@ def test_the_optimizer_is_timed_after_its_first_steps(folder, monkeypatch):
     assert counts == {0, *range(100, 106)}
 
 
-def test_slow_sites_are_measured_without_their_data_and_keep_the_floor(folder):
+def test_slow_sites_are_measured_without_their_data(folder):
     seen = []
 
     def run(site):
@@ -135,13 +137,13 @@ def test_slow_sites_are_measured_without_their_data_and_keep_the_floor(folder):
 
         _, step = ccl_jax.make_train_step(model, RING, "tree-all-reduce", learning_rate=0.1)
         size = None if site == "a" else "auto"
-        options = {"data": (X[:32], Y[:32]), "batch_size": 32, "trust_peers": False, "steps": 1}
+        options = {"data": (X[:32], Y[:32]), "batch_size": 32, "steps": 1}
         program = (step, array_sites.mlp_params(), (X, Y))
         train(program, folder, site, site_batch_size=size, **options)
 
     at_all_sites(run)
     fast, *slow = stored_sizes(folder)
-    assert fast == 32 and 16 <= sum(slow) <= 32
+    assert fast == 32 and max(slow) < 16
     assert seen.count(False) == 3
 
 

@@ -1,8 +1,9 @@
-"""With default settings, a site reveals no record; anything else needs the consent of every site."""
+"""A site sends nothing that depends on its records, except with differential privacy or consent."""
 
 import concurrent.futures
+import re
+import shlex
 import time
-import types
 
 import jax
 import jax.numpy as jnp
@@ -12,12 +13,18 @@ import pytest
 from flax import linen as nn
 
 import ccl_jax
-from ccl_jax.sites._transport.failures import Refusal
+from ccl_jax.runs.storage.directory import RunDirectory
+from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.link import Link
-from ccl_jax.sites.driver import contributions
-from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection
+from ccl_jax.sites._transport.session import Session
+from ccl_jax.sites.driver import stored_sums
+from ccl_jax.sites.driver.connection import PATIENCE_SECONDS
 from ccl_jax.sites.driver.step.exchange import Exchange
-from tests.support import real_sites
+from ccl_jax.sites.driver.step.secure_sums import total_of_all_sites
+from ccl_jax.tasks import heart
+from tests.sites.test_heart_example import write_hospitals
+from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
+from tests.tasks.test_tabular import hospitals
 
 pytestmark = pytest.mark.usefixtures("promotion_in_threads", "quick_redial", "one_device")
 
@@ -97,6 +104,30 @@ def received(monkeypatch):
     return messages
 
 
+@pytest.fixture
+def sent(monkeypatch):
+    """Every frame that leaves any site."""
+    recorded, outgoing = [], Session.outgoing
+
+    def record(session):
+        for frame in outgoing(session):
+            recorded.append(frames.decode(frame))
+            yield frame
+
+    monkeypatch.setattr(Session, "outgoing", record)
+    return recorded
+
+
+def assert_only_refusals(sent):
+    """The frames have no data, no roster, and no setting except for the refusal and the stage."""
+    kinds = {"DATA" if isinstance(frame, frames.Chunk) else frame.kind.name for frame in sent}
+    assert {"HELLO"} <= kinds <= {"HELLO", "FAILED", "NOTED", "ALIVE", "BYE"}
+    for hello in (frame.fields for frame in sent if frame.kind == frames.Kind.HELLO):
+        assert hello["settings"].keys() - {"stage"} == {"refusal"}
+        assert not hello["settings"].get("stage", {}).get("checksums")
+        assert hello["roster"] == {"statuses": {}, "agreed": []}
+
+
 def count_recovered(records, received):
     """Counts the records that are parallel to a part of an array, as is a linear model's gradient."""
     records = records.reshape(len(records), -1).astype(float)
@@ -122,103 +153,141 @@ def test_the_recovery_finds_records_in_plain_gradients(tmp_path, received):
     assert count_recovered(table(1)[0], received) == 16
 
 
-@pytest.mark.parametrize("count", [2, 3])
-@pytest.mark.parametrize("method", ["default", "recommended"])
-def test_train_at_site_reveals_no_record_or_is_refused(method, count, tmp_path, received):
-    ring, loss_fn = ccl_jax.graphs.make("ring", count), optax.sigmoid_binary_cross_entropy
-    options = ccl_jax.recommended(12) if method == "recommended" else {"learning_rate": 0.1}
-    _, step = ccl_jax.make_train_step(logistic, ring, loss_fn=loss_fn, **options)
-    outcomes = train(tmp_path, count, step, batch_size=32)
-    if method == "default" or count == 2:
-        assert_refused(outcomes, "could reconstruct", "trust_peers=True", "differential privacy")
-        assert received == []
-    else:
-        assert_trained(outcomes)
-        assert any(name == "masked gradients" for name, _ in received)
-        assert count_recovered(all_records(count), received) == 0
+def test_consent_keeps_the_masks(tmp_path, received):
+    assert_trained(train(tmp_path, 3, make_step(3), batch_size=6, steps=16, trust_peers=True))
+    assert {name for name, _ in received if "gradients" in name} == {"masked gradients"}
+    assert count_recovered(table(1)[0], received) == 0
 
 
-@pytest.mark.parametrize("count", [2, 3, 4])
-def test_sum_over_sites_reveals_no_record_or_is_refused(count, tmp_path, received):
-    tables = [table(number, 1 if number == 1 else None)[0] for number in range(count)]
+@pytest.mark.parametrize(("count", "masks"), [(2, "without masks"), (4, "but not the total")])
+def test_train_at_site_is_refused_without_options(count, masks, tmp_path, sent):
+    outcomes = train(tmp_path, count, make_step(count), shared={"vocabulary": ["a", "b"]})
+    assert_refused(outcomes, masks, "could recover", "trust_peers=True", "privacy.calibrate(")
+    assert_only_refusals(sent)
+
+
+@pytest.mark.parametrize("count", [2, 4])
+def test_sum_over_sites_is_refused_without_options(count, tmp_path, sent):
     outcomes = at_sites(
-        tmp_path, count, lambda k, **place: ccl_jax.sum_over_sites(tables[k].sum(axis=0), **place)
+        tmp_path, count, lambda k, **place: ccl_jax.sum_over_sites(table(k)[0].sum(0), **place)
     )
-    if count == 2:
-        assert_refused(outcomes, "could recover", "trust_peers=True")
-        assert received == []
-    else:
-        np.testing.assert_allclose(outcomes[0], np.concatenate(tables).sum(axis=0), atol=1e-4)
-        assert count_recovered(tables[1], received) == 0
+    assert_refused(outcomes, "could recover", "trust_peers=True", "public constants")
+    assert_only_refusals(sent)
 
 
 def read_rows(data_dir, sum_over_sites):
     x, y = table(NAMES.index(data_dir.name))
-    assert sum_over_sites(len(x)) > len(x)
+    x = x - sum_over_sites(x.sum(axis=0)) / sum(SIZES)
     return ccl_jax.tasks.TaskData((x, y.astype(int)), (x[:4] + 1, y[:4].astype(int)))
 
 
-def run_command(folder, count, kind, *options):
-    """Runs experiments.site on a task or on images, with no option for the method or the privacy."""
-    real_sites.write_site_file(folder, NAMES[:count])
-    flags_by_site, records = [], []
-    for number, name in enumerate(NAMES[:count]):
-        x, y = table(number)
-        flags = [
-            f"--sites={folder}/sites.toml",
-            f"--name={name}",
-            f"--workdir={folder}/runs/{name}",
-        ]
-        if kind == "task":
-            (folder / name).mkdir()
-            flags += ["--task=rows", f"--data_dir={folder / name}"]
-        else:
+def prepare_command(folder, kind):
+    """Writes the data of sites, and returns a function that runs experiments.site at all of them."""
+    names = heart.HOSPITALS if kind == "heart" else NAMES if kind == "table" else NAMES[:3]
+    real_sites.write_site_file(folder, names)
+    (data := folder / "data").mkdir()
+    places = [data / name for name in names]
+    if kind == "heart":
+        write_hospitals(data)
+        flags, places = ["--task=heart", "--noalone"], [data] * len(names)
+    elif kind == "table":
+        hospitals(data)
+        flags = ["--task=tabular", "--label_column=ill"]
+    elif kind == "task":
+        ccl_jax.tasks.register("rows", model=nn.Dense(2))(read_rows)
+        flags = ["--task=rows", "--noalone"]
+        for place in places:
+            place.mkdir()
+    else:
+        flags, places = ["--dataset=npz", "--model=mlp"], [x.with_suffix(".npz") for x in places]
+        for number, place in enumerate(places):
+            y = table(number)[1].astype(int)
             x = np.random.default_rng(number).integers(256, size=(len(y), 8, 8, 1), dtype=np.uint8)
-            labels = y.astype(int)
-            np.savez(folder / name, x_train=x, y_train=labels, x_test=~x[:4], y_test=labels[:4])
-            flags += ["--dataset=npz", "--model=mlp", f"--data_dir={folder / name}.npz"]
-        flags_by_site.append([*flags, "--epochs=2", "--nofigures", *options])
-        records.append(x)
-    return real_sites.exit_codes_in_threads(flags_by_site), np.concatenate(records)
+            np.savez(place, x_train=x, y_train=y, x_test=~x[:4], y_test=y[:4])
+    flags += [f"--sites={folder}/sites.toml", "--epochs=2", "--nofigures"]
+
+    def run(*options, by_site=None):
+        commands = [
+            [*flags, f"--name={name}", f"--data_dir={place}", f"--workdir={folder}/runs/{name}"]
+            for name, place in zip(names, places, strict=True)
+        ]
+        own = [(by_site or {}).get(name, []) for name in names]
+        commands = [[*x, *options, *y] for x, y in zip(commands, own, strict=True)]
+        return set(real_sites.exit_codes_in_threads(commands))
+
+    return run
 
 
-@pytest.mark.parametrize("count", [2, 3, 4])
-@pytest.mark.parametrize("kind", ["task", "images"])
-def test_the_command_reveals_no_record_or_is_refused(
-    kind, count, tmp_path, received, registries, capsys
+@pytest.mark.parametrize("check", ["--nocheck", "--check"])
+@pytest.mark.parametrize(
+    ("kind", "private_way"),
+    [
+        ("images", "--dp_epsilon=3 --class_names=NAME1,NAME2 at every site"),
+        ("table", "--dp_epsilon=3 --schema=FILE at every site"),
+        ("task", "--dp_epsilon=3 at every site, and replace the task's sum_over_sites"),
+    ],
+    ids=["images", "table", "task"],
+)
+def test_the_command_is_refused_without_options(
+    kind, private_way, check, tmp_path, sent, registries, capsys
 ):
-    ccl_jax.tasks.register("rows", model=nn.Dense(2))(read_rows)
-    codes, records = run_command(tmp_path, count, kind)
-    if count == 2:
-        assert codes == [2, 2] and received == []
-        assert "--trust_peers" in capsys.readouterr().err
-        return
-    assert codes == [0] * count, capsys.readouterr().err
-    assert count_recovered(records, received) == 0
-    with_arrays = {
-        name
-        for name, value in received
-        if any(x.dtype.kind == "f" and x.size > 1 for x in jax.tree.leaves(value))
-    }
-    assert "masked gradients" in with_arrays
-    assert with_arrays - {"sum over sites"} <= {
-        "masked gradients",
-        "masked sum over sites",
-        "masked first and last loss",
-    }
+    assert prepare_command(tmp_path, kind)(check) == {2}
+    errors = re.findall("error: (.*?--trust_peers at every site)", capsys.readouterr().err)
+    assert len(errors) >= 3 and all(private_way in error for error in errors)
+    assert_only_refusals(sent)
 
 
-def test_the_check_refuses_a_batch_size_below_the_floor(tmp_path, registries, capsys):
-    codes, _ = run_command(tmp_path, 3, "images", "--check", "--batch_size=8")
-    assert codes == [2, 2, 2]
-    # The sites b and c have 16 + 64 examples, or 3 + 12 in five steps and 4 + 16 in four.
-    assert "pass --batch_size=24 at all sites" in capsys.readouterr().err
+@pytest.mark.slow_except("0")
+@pytest.mark.parametrize("way", [0, 1])
+def test_both_flags_of_the_refusal_train_the_heart_task(way, tmp_path, received, capsys):
+    run = prepare_command(tmp_path, "heart")
+    assert run() == {2}
+    ways = re.search(
+        "either pass (.*?) at every site; or .*? with (--.*?) ", capsys.readouterr().err
+    )
+    assert run(*shlex.split(ways.groups()[way])) == {0}
+    privacy = ccl_jax.load_run(tmp_path / "runs/va").privacy
+    assert privacy is None if way else privacy[:2] == (True, 3)
+    assert "masked gradients" in dict(received)
+    assert ("masked sum over sites" in dict(received)) == bool(way)
+
+
+@pytest.mark.parametrize(
+    ("kind", "refused"), [("images", "send class names"), ("task", "send exact statistics")]
+)
+def test_a_private_command_needs_consent_for_exact_values(
+    kind, refused, tmp_path, sent, registries, capsys
+):
+    assert prepare_command(tmp_path, kind)("--dp_epsilon=3") == {2}
+    assert capsys.readouterr().err.count(refused) >= 3
+    assert_only_refusals(sent)
+
+
+def test_a_site_whose_guarantee_does_not_hold_refuses_and_keeps_the_reason(
+    tmp_path, received, sent, capsys
+):
+    run, path = prepare_command(tmp_path, "images"), tmp_path / "data/a.npz"
+    arrays = dict(np.load(path))
+    arrays["x_train"][:90] = arrays["x_train"][0]
+    np.savez(path, **arrays)
+    assert run("--dp_epsilon=3", "--dp_sample_rate=1", "--class_names=0,1") == {2}
+    errors = capsys.readouterr().err
+    assert errors.count("no useful guarantee") >= 3 and "occurs 90 times" in errors
+    assert received == [] and "90 times" not in str(sent)
+
+
+def test_a_check_reports_the_refusal_of_a_neighbour(tmp_path, capsys):
+    run = prepare_command(tmp_path, "images")
+    assert run("--check", by_site=dict.fromkeys("ab", ("--trust_peers",))) == {2}
+    printed = capsys.readouterr()
+    assert printed.err.count("c has refused to continue") == 2
+    assert printed.out.count("gradients (consent, with masks)") == 3
 
 
 def test_one_site_without_consent_stops_all_and_the_corrected_call_trains(tmp_path, received):
     step, trusting = make_step(4, "dsgd"), {"trust_peers": True}
     outcomes = train(tmp_path, 4, step, dict.fromkeys("abc", trusting))
-    assert_refused(outcomes, "the algorithm dsgd", "could reconstruct")
+    assert_refused(outcomes, "the algorithm dsgd", "could recover")
     assert "d has refused" in str(outcomes[1])  # b is not a neighbour of d.
     assert received == []
     assert_trained(train(tmp_path, 4, step, **trusting))
@@ -226,75 +295,16 @@ def test_one_site_without_consent_stops_all_and_the_corrected_call_trains(tmp_pa
 
 def test_a_refusal_reaches_all_sites_if_only_one_has_switched_off_the_masks(tmp_path, received):
     def at_site(k, **place):
-        return ccl_jax.sum_over_sites(k + 1, secure_sums=False if k == 0 else None, **place)
+        return ccl_jax.sum_over_sites(
+            k + 1, secure_sums=False if k == 0 else None, trust_peers=k > 0, **place
+        )
 
     assert_refused(at_sites(tmp_path, 4, at_site), "secure_sums=False", "could recover")
     assert received == []
 
 
-def test_consent_keeps_the_masks(tmp_path, received):
-    assert_trained(train(tmp_path, 3, make_step(3), batch_size=4, trust_peers=True))
-    assert {name for name, _ in received if "gradients" in name} == {"masked gradients"}
-
-
 def test_a_text_is_not_consent(tmp_path):
     assert_refused(train(tmp_path, 3, make_step(3), trust_peers="no"), "Pass True or False")
-
-
-def test_a_small_batch_is_refused_with_a_size_that_trains(tmp_path, received):
-    step = make_step(3)
-    # The sites b and c need 5 steps per epoch, with 3 + 12 examples, or 4 steps, with 4 + 16.
-    assert_refused(train(tmp_path, 3, step), "too few examples", "batch_size=24")
-    assert received == []
-    assert_trained(train(tmp_path, 3, step, batch_size=24))
-
-
-@pytest.mark.parametrize(
-    "options",
-    [{"site_batch_size": 4}, {"weights": np.arange(64) < 8}, {"weights": np.zeros(64, bool)}],
-    ids=["smaller batch", "few weights", "no weights"],
-)
-def test_only_examples_that_enter_the_loss_count(options, tmp_path, received):
-    outcomes = train(tmp_path, 3, make_step(3), {"c": options}, batch_size=32)
-    assert_refused(outcomes, "too few examples", "site_batch_size")
-    assert received == []
-
-
-def test_the_floor_holds_for_every_group_that_min_sites_allows(tmp_path):
-    outcomes = train(tmp_path, 4, make_step(4), batch_size=24, min_sites=3)
-    # Without a and c, the sites b and d have 4 + 10 examples in 4 steps, or 5 + 13 in 3.
-    assert_refused(outcomes, "allows 1 of them to be absent", "batch_size=32")
-
-
-@pytest.mark.parametrize(
-    ("sizes", "batch_size", "advice"),
-    [
-        # With two steps, b and d add 5 + 4 examples, which is enough only with the 8 of c.
-        ((40, 10, 16, 8), 8, "remove --min_sites, and pass --batch_size=20 at all sites"),
-        ((40, 10, 16, 8), 40, "Remove --min_sites; or pass --trust_peers"),
-        ((40, 16, 20, 18), 40, "Remove --min_sites; or pass --batch_size=20 at all sites"),
-    ],
-)
-def test_a_refusal_names_no_batch_size_that_min_sites_excludes(sizes, batch_size, advice):
-    steps = -(-max(sizes) // batch_size)
-    fields = {
-        site: contributions.Contribution([size], size // steps, steps == 1)._asdict()
-        for site, size in enumerate(sizes)
-    }
-    entries = [types.SimpleNamespace(name=name) for name in NAMES]
-    connection = Connection(entries, [1] * 4, 0, b"", min_sites=3, secure_sums=True)
-    with pytest.raises(Refusal, match=advice):
-        contributions.check(fields, connection, batch_size, is_private=False)
-
-
-def test_a_slow_site_is_advised_only_a_batch_that_keeps_the_floor():
-    counts = (32, 12, 10)
-    fields = {k: contributions.Contribution([99], n, False)._asdict() for k, n in enumerate(counts)}
-    entries = [types.SimpleNamespace(name=name) for name in "abc"]
-    connection = Connection(entries, [1] * 3, 0, b"", secure_sums=True)
-    # Besides the 10 examples of c, the site a must see 6 of b.
-    allowed = [contributions.allows_batch(fields, connection, "b", size) for size in (5, 6)]
-    assert allowed == [False, True]
 
 
 def test_a_refusing_site_does_not_wait_for_a_neighbour_with_other_settings(tmp_path):
@@ -302,91 +312,78 @@ def test_a_refusing_site_does_not_wait_for_a_neighbour_with_other_settings(tmp_p
         return ccl_jax.sum_over_sites(1.0, **place, label=f"sum-{number}")
 
     began = time.monotonic()
-    assert_refused(at_sites(tmp_path, 2, total), "cannot be masked")
+    assert_refused(at_sites(tmp_path, 2, total), "without masks")
     assert time.monotonic() - began < PATIENCE_SECONDS / 2
 
 
-def test_the_refusal_of_a_begun_run_says_that_other_settings_need_a_new_run(tmp_path):
+def test_a_begun_run_continues_only_with_consent(tmp_path, sent):
     step = make_step(2)
     assert_trained(train(tmp_path, 2, step, trust_peers=True))
     assert (tmp_path / "a" / "metrics.jsonl").stat().st_mode & 0o077 == 0
+    sent.clear()
     outcomes = train(tmp_path, 2, step, steps=24)
-    assert_refused(
-        outcomes, "To continue this run, pass `trust_peers=True`", "Otherwise, pass a new"
-    )
+    assert_refused(outcomes, "To continue this run, accept", "Otherwise, pass a new")
+    assert_only_refusals(sent)
+    assert_trained(train(tmp_path, 2, step, steps=24, trust_peers=True))
 
 
-def test_a_resumed_site_cannot_lower_its_batch_size_below_the_floor(tmp_path):
-    step = make_step(3)
-    assert_trained(train(tmp_path, 3, step, batch_size=32))
-    outcomes = train(tmp_path, 3, step, {"c": {"site_batch_size": 2}}, batch_size=32, steps=24)
-    assert_refused(outcomes, "too few examples", "2 at c")
+def private_step(count, **options):
+    options = {"noise_multiplier": 4.0, "steps": 12, "dataset_size": 96} | options
+    return make_step(count, privacy=ccl_jax.privacy.Mechanism(**options))
 
 
-@pytest.mark.parametrize("rows", [(30, 30, 0), (30, 7, 8), (30, 8, 8)])
-def test_a_pooled_validation_has_the_floor(rows, tmp_path):
-    held_out = [jax.tree.map(lambda x, n=n: x[:n], table(9, 30)) for n in rows]
-    by_site = {name: {"validation": data} for name, data in zip("abc", held_out, strict=True)}
-    outcomes = train(tmp_path, 3, make_step(3), by_site, batch_size=32)
-    if rows != (30, 8, 8):
-        assert_refused(outcomes, "too few examples for validation", "share_validation=False")
-        return
-    x, y = jax.tree.map(lambda *parts: np.concatenate(parts), *held_out)
-    loss = optax.sigmoid_binary_cross_entropy(logistic(outcomes[0].consensus[0], x), y).mean()
-    assert outcomes[0].summary["validation"]["pooled"]["loss"] == pytest.approx(
-        float(loss), rel=1e-5
-    )
-
-
-@pytest.mark.parametrize("own", [np.zeros(3), {"sites": 1, "sum": np.zeros(3)}])
-def test_a_sum_needs_data_from_three_sites(own, tmp_path, received):
-    values = [jax.tree.map(lambda x, k=k: x + k, own) for k in range(3)]
-
-    def total(**options):
+def test_an_exact_sum_is_neither_offered_nor_used_in_training_without_consent(tmp_path, sent):
+    def total(trust_peers):
         return at_sites(
-            tmp_path, 3, lambda k, **place: ccl_jax.sum_over_sites(values[k], **place, **options)
+            tmp_path, 3, lambda k, **x: ccl_jax.sum_over_sites(k, trust_peers=trust_peers, **x)
         )
 
-    assert_refused(total(), "zero at all but 2 of the sites")
-    assert "masked sum over sites" not in dict(received)
-    assert jax.tree.leaves(total(trust_peers=True)[0])[-1].tolist() == [3, 3, 3]
+    assert total(trust_peers=True) == [3, 3, 3]
+    directory = RunDirectory(tmp_path / "a")
+    stored = stored_sums.read(directory, "statistics")
+    stored_sums.write(directory, "statistics", stored._replace(is_confirmed=False))
+    sent.clear()
+    assert total(trust_peers=False) == [3, 3, 3] and sent == []
+    assert_refused(train(tmp_path, 3, private_step(3), batch_size=None), "exact statistics")
+    assert_only_refusals(sent)
 
 
 @pytest.mark.parametrize(
-    ("options", "refusal"),
+    ("mechanism", "options", "refusal"),
     [
-        ({}, None),
-        ({"share_validation": True}, "exact scores"),
-        ({"secret": False}, "remove its noise"),
+        ({}, {}, None),
+        ({}, {"share_validation": True}, "send validation scores"),
+        ({"secret": False}, {}, "remove its noise"),
+        ({"noise_multiplier": 0.0}, {}, "no useful guarantee"),
     ],
 )
-def test_privacy_replaces_consent_only_if_it_covers_every_message(options, refusal, tmp_path):
-    options = dict(options)
-    mechanism = ccl_jax.privacy.calibrate(
-        3.0, steps=12, dataset_size=96, sampling_rate=0.5, secret=options.pop("secret", True)
-    )
-    step = make_step(2, "dsgd", privacy=mechanism)
-    outcomes = train(tmp_path, 2, step, batch_size=None, validation=table(9, 20), **options)
+def test_privacy_replaces_consent_only_if_it_covers_every_message(
+    mechanism, options, refusal, tmp_path
+):
+    step = private_step(3, **mechanism)
+    outcomes = train(tmp_path, 3, step, batch_size=None, validation=table(9, 20), **options)
     if refusal is None:
         assert_trained(outcomes)
     else:
         assert_refused(outcomes, refusal)
 
 
-def test_the_transport_refuses_a_message_that_declares_no_protection(
-    tmp_path, received, monkeypatch
+@pytest.mark.parametrize("trust_peers", [False, True])
+def test_the_transport_refuses_an_exact_message_that_the_ledger_lacks(
+    trust_peers, tmp_path, received, monkeypatch
 ):
-    """A new feature forgets to protect the scores that it adds to the end of a masked run."""
+    """A new feature adds a masked sum of scores to the end of a private run, without declaring it."""
     all_gather = Exchange.all_gather
 
     def with_scores(exchange, name, values, is_valid, *protection):
         if name == "final report":
-            all_gather(exchange, "scores", dict.fromkeys(values, 0.5), lambda _: True)
+            total_of_all_sites(exchange, "scores", dict.fromkeys(values, (np.ones(1),)))
         return all_gather(exchange, name, values, is_valid, *protection)
 
     monkeypatch.setattr(Exchange, "all_gather", with_scores)
-    assert_refused(train(tmp_path, 3, make_step(3), batch_size=32), "neither masked nor private")
-    assert "scores" not in dict(received)
+    outcomes = train(tmp_path, 3, private_step(3), batch_size=None, trust_peers=trust_peers)
+    assert_refused(outcomes, "does not cover a message")
+    assert "masked scores" not in dict(received)
 
 
 def test_model_state_that_differs_between_sites_is_averaged_under_masks(tmp_path, received):
@@ -403,7 +400,7 @@ def test_model_state_that_differs_between_sites_is_averaged_under_masks(tmp_path
 
     def at_site(k, **place):
         options = {"batch_size": 32, "steps": 3, "progress": False, "devices": 1}
-        return ccl_jax.train_at_site(step, state, table(k), **options, **place)
+        return ccl_jax.train_at_site(step, state, table(k), trust_peers=True, **options, **place)
 
     for outcome in at_sites(tmp_path, 3, at_site):
         np.testing.assert_allclose(outcome.consensus[1]["mean"], own.mean(axis=0), atol=1e-6)

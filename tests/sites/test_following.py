@@ -127,7 +127,7 @@ def test_masked_sums_give_the_same_result_without_a_follower(folder):
 
     def run(site, size):
         workdir = folder / site if size else folder / f"whole-{site}"
-        options = {"trust_peers": False, "site_batch_size": size, "workdir": workdir}
+        options = {"site_batch_size": size, "workdir": workdir}
         return train(program, folder, site, **data, **options)
 
     assert_same_states(at_all_sites(run, size="auto") + at_all_sites(run, size=None))

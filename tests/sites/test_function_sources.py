@@ -9,9 +9,7 @@ import numpy as np
 import pytest
 
 import ccl_jax
-from ccl_jax.sites.arrays import _data
 from ccl_jax.sites.arrays._data import SiteData
-from ccl_jax.training.objective import Objective
 from tests.support.array_sites import Crash, X, Y, at_all_sites, classifier, crash_at, train
 
 RANGE = grain.MapDataset.range
@@ -126,17 +124,3 @@ def test_a_run_resumes_although_one_example_is_random(folder):
             train(program, folder, "a", data=relabelled, validation=source)
         with pytest.raises(ValueError, match="the validation data is not the same"):
             train(program, folder, "a", data=source, validation=relabelled)
-
-
-@pytest.mark.parametrize(
-    "data, class_weights, counted",
-    [
-        (RANGE(70).map(lambda i: (X[0], 1, float(i < 66))), (), 66),
-        (RANGE(70).map(lambda i: (X[0], -100 if i % 10 else 1)), (), 7),
-        ((X, np.arange(60) // 45), (0.0, 1.0), 15),
-        ((X, Y), (), 60),
-    ],
-)
-def test_only_examples_that_enter_the_loss_count_towards_a_total(data, class_weights, counted):
-    held_out, objective = _data.HeldOutData(data), Objective(2, class_weights=class_weights)
-    assert _data.counted_rows(held_out.examples, held_out.scan, objective).sum() == counted

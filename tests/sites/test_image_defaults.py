@@ -4,17 +4,14 @@ import json
 import shutil
 
 import jax
-import networkx as nx
 import numpy as np
 import pytest
 
 import ccl_jax
 from ccl_jax.data.partition import Partition
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.sites.driver.step.exchange import InMemory
 from ccl_jax.sites.driver.step.site_step import SiteStep
-from ccl_jax.sites.images import description, initial_classifier, site_runs
-from ccl_jax.training import ridge
+from ccl_jax.sites.images import description, site_runs
 from experiments import site
 from tests.sites.test_private_sites import restart_after_a_crash
 from tests.support import digits_of_sites, real_sites
@@ -55,7 +52,7 @@ def test_the_default_method(given, sites, expected):
         ([100, 40, 20, 20], {}, None, 32),
         ([100, 40, 20, 20], {}, 3, 50),  # Two steps, with 10 + 10 if the second site is absent.
         ([97, 97, 97], {}, None, 33),  # The last batch would have one image.
-        ([100, 5, 5], {}, None, 32),  # No size suffices, so real sites need consent.
+        ([100, 5, 5], {}, None, 32),  # No size would help.
     ],
     ids=str,
 )
@@ -81,42 +78,6 @@ def test_the_seeds_of_a_resumed_simulation_keep_the_stored_method(digits, tmp_pa
     assert (stored["algorithm"], stored["secure_sums"], stored["batch_size"]) == (GOSSIP, False, 32)
 
 
-def add(parts):
-    return np.sum(parts, axis=0)
-
-
-@pytest.mark.parametrize(
-    "counts, trusts_peers, expected",
-    [
-        ([[8, 8, 0], [8, 8, 0], [8, 8, 16]], False, [1, 1, 1]),
-        ([[8, 8, 90], [8, 8, 7], [8, 8, 8]], False, [1, 1, 0]),
-        ([[8, 8, 90], [8, 8, 7], [8, 8, 8]], True, [1, 1, 1]),
-        ([[20, 20, 0], [20, 20, 0], [0, 0, 5]], False, [0, 0, 0]),  # Only two sites would remain.
-        ([[20, 1, 0], [20, 0, 1], [20, 0, 0]], False, [0, 0, 0]),  # Only one class would remain.
-    ],
-)
-def test_classes_of_which_other_sites_have_few_images_are_left_out(counts, trusts_peers, expected):
-    chosen = initial_classifier.choose_classes(list(np.array(counts)), add, trusts_peers)
-    assert chosen.tolist() == expected
-
-
-@pytest.mark.parametrize("exchange", [None, InMemory(nx.path_graph(4), True)])
-def test_the_initial_classifier_counts_images_and_ignores_those_of_rare_classes(exchange):
-    # The last site has only five images of class 2. Every image has eight views.
-    by_site = [*[np.repeat([0, 1], 8)] * 3, np.repeat(2, 5)]
-    every = tuple(description.Site("", (), len(own), tests=0, agents=1) for own in by_site)
-    sites = description.Sites(every, here=(0, 1, 2, 3), exchange=exchange, is_masked=True)
-    labels = np.repeat(np.concatenate(by_site), 8)
-    features = np.random.default_rng(0).normal(size=(len(labels), 4)) + np.eye(4)[labels]
-    kernel, bias = sites.fit_classifier(features, labels, 3)
-    expected_kernel, expected_bias = ridge.fit(features[labels < 2], labels[labels < 2], 3)
-    np.testing.assert_allclose(kernel, expected_kernel, atol=1e-5)
-    np.testing.assert_allclose(bias, expected_bias, atol=1e-5)
-
-    kernel, bias = sites.fit_classifier(features, np.minimum(labels, 0), 3)
-    assert kernel.shape == (4, 3) and not kernel.any() and not bias.any()
-
-
 @pytest.mark.usefixtures("promotion_in_threads")
 @pytest.mark.parametrize("loses_directory", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_balanced_weights_come_from_a_masked_sum_and_survive_a_restart(
@@ -134,7 +95,7 @@ def test_balanced_weights_come_from_a_masked_sum_and_survive_a_restart(
 
     monkeypatch.setattr(SiteStep, "__call__", crash_once)
     restart_after_a_crash(monkeypatch, loses_directory)
-    real_sites.train("abc", data, tmp_path, *digits_of_sites.COMMON, *flags)
+    real_sites.train("abc", data, tmp_path, *digits_of_sites.COMMON, *flags, "--trust_peers")
 
     files = [np.load(data / f"{name}.npz") for name in "abc"]
     labels = np.concatenate([file["class_names"][file["train_labels"]] for file in files])
@@ -164,7 +125,7 @@ def test_sites_that_share_their_scores_keep_their_masks(digits, tmp_path):
 @pytest.mark.slow
 @pytest.mark.usefixtures("promotion_in_threads")
 def test_private_balanced_weights_come_from_noisy_counts(digits, tmp_path):
-    flags = ("--class_weights=balanced", "--dp_epsilon=3", "--epochs=1")
+    flags = ("--class_weights=balanced", "--dp_epsilon=3", "--epochs=1", digits_of_sites.CLASSES)
     real_sites.train("ab", digits("ab"), tmp_path, *digits_of_sites.COMMON, *flags)
     runs = [RunDirectory(tmp_path / name) for name in "ab"]
     noisy = np.sum([x.read_json("statistics.json")["class counts"][1] for x in runs], axis=0)

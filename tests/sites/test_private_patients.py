@@ -67,7 +67,7 @@ def test_images_without_patients_are_refused(digits, tmp_path, capsys):
 def test_real_sites_protect_patients_and_their_exports_say_so(data, tmp_path, capsys):
     real_sites.write_site_file(tmp_path, "ab")
     shared = ["--model=mlp", "--image_size=8", "--noprogress", "--nofigures", "--epochs=3"]
-    shared += ["--dp_epsilon=3", "--dp_sample_rate=1"]
+    shared += ["--dp_epsilon=3", "--dp_sample_rate=1", "--class_names=healthy,ill"]
     shared += [f"--sites={tmp_path / 'sites.toml'}"]
     real_sites.run_in_threads(
         [

@@ -18,12 +18,12 @@ from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.sites.images import description
 from experiments import compare, predict
 from tests.support import digits_of_sites, real_sites
-from tests.support.digits_of_sites import COMMON, GOSSIP
+from tests.support.digits_of_sites import CLASSES, COMMON, GOSSIP
 from tests.support.real_sites import flags_of
 
 pytest.importorskip("dp_accounting")
 
-PRIVATE = (*COMMON, "--dp_epsilon=3", "--dp_sample_rate=1", "--epochs=12")
+PRIVATE = (*COMMON, CLASSES, "--dp_epsilon=3", "--dp_sample_rate=1", "--epochs=12")
 # The names of the sites, and their flags.
 SETUPS = {
     "gossip": ("ab", (*PRIVATE, GOSSIP)),
@@ -115,7 +115,9 @@ def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, 
 
 def test_sharing_scores_needs_consent(digits, tmp_path):
     data, flags = digits("ab"), [*PRIVATE, "--dp_share_scores"]
-    with pytest.raises(ValueError, match=r"With --dp_share_scores, .* --trust_peers"):
+    with pytest.raises(
+        ValueError, match=r"send test scores .* --nodp_share_scores .* --trust_peers"
+    ):
         real_sites.train("ab", data, tmp_path, *flags)
 
 

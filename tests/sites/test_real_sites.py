@@ -43,7 +43,6 @@ RUNS = {
         "--lr=0.02",
     ),
 }
-WITHOUT_CONSENT = ("masked", "recommended", "tree-all-reduce")
 
 
 def with_network(flags, folder):
@@ -61,8 +60,7 @@ def test_real_sites_equal_the_simulation(names, run, digits, tmp_path):
     data = digits(names)
     flags = [*with_network(RUNS[run], tmp_path), "--epochs=2", "--eval_every=1"]
     assert simulate(data, tmp_path / "simulated", *flags) == 0
-    consent = f"--trust_peers={run not in WITHOUT_CONSENT}"
-    real_sites.train(names, data, tmp_path, *COMMON, *flags, consent)
+    real_sites.train(names, data, tmp_path, *COMMON, *flags, "--trust_peers")
     assert_same_run(tmp_path / "simulated", tmp_path, names)
     assert all(summary_of(tmp_path / name)["complete"] for name in names)
 
@@ -126,7 +124,7 @@ def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypat
     only_otherwise = {
         *("REFUSE", "BYE", "CREDIT", "STOP", "FAILED", "NOTED", "SUM", "sum over sites"),
         *("batch statistics", "mean of all agents", "derived values", "copies of params"),
-        *("gradients", "outer gradients", "checksum", "state", "public keys", "contributions"),
+        *("gradients", "outer gradients", "checksum", "state", "public keys"),
         *("rejoin", "regroup", "result model", "result report", "result steps"),
         *("validation", "best validation", "best model", "first and last loss"),
         *("feature mean", "noisy class counts", "distance to consensus", "updated model"),

@@ -55,6 +55,8 @@ def test_resuming_asks_for_a_site_file(tmp_path, capsys):
 
 @pytest.mark.parametrize("agents", [[1, 2], [2, 2]], ids=["resumed", "joined"])
 def test_a_changed_number_of_agents_is_reported_for_this_site(agents):
-    connection = Connection([Entry(name, None, None) for name in "ab"], agents, site=1, key=b"")
+    connection = Connection(
+        [Entry(name, None, None) for name in "ab"], agents, site=1, key=b"", ledger=None
+    )
     with pytest.raises(ValueError, match=r"--agents=1 at b, but it is now 2. Pass --agents=1"):
         run_identity.check_agents([{"facts": {"agents": 1}}] * 2, connection)

@@ -2,7 +2,6 @@
 
 import collections
 import concurrent.futures
-import functools
 import json
 import math
 import time
@@ -107,18 +106,20 @@ def make_step(secure, loss_scale=1.0, **options):
 START = np.zeros((FEATURES + 1, 1), np.float32)
 
 
-def at_sites(folder, function):
+def at_sites(folder, function, trust_peers=True):
     if not (folder / "sites.toml").exists():
         real_sites.write_site_file(folder, SIZES)
 
     def run(name):
-        return function(name=name, sites=folder / "sites.toml", workdir=folder / name)
+        return function(
+            name=name, sites=folder / "sites.toml", workdir=folder / name, trust_peers=trust_peers
+        )
 
     with concurrent.futures.ThreadPoolExecutor(len(SIZES)) as pool:
         return list(pool.map(run, SIZES))
 
 
-def train(folder, step, validates=False, **options):
+def train(folder, step, validates=False, trust_peers=True, **options):
     def run(name, **connection):
         data = records_of(name)
         usual = {"batch_size": BATCH_SIZE, "steps": STEPS, "progress": False, "devices": 1}
@@ -126,7 +127,7 @@ def train(folder, step, validates=False, **options):
             usual |= {"validation": data, "validate_every": 5}
         return ccl_jax.train_at_site(step, START, data, name=name, **usual | options, **connection)
 
-    return at_sites(folder, run)
+    return at_sites(folder, run, trust_peers)
 
 
 @pytest.fixture
@@ -166,7 +167,7 @@ def test_by_default_a_site_receives_uniform_words_and_the_totals(received, tmp_p
     others = [message for message in messages if "masked" not in message[0]]
     assert not arrays_in(others)
     assert {name for name, _ in others} <= {
-        *("regroup", "public keys", "contributions", "validation", "best validation", "best model"),
+        *("regroup", "public keys", "validation", "best validation", "best model"),
         *("checksum", "state", "final report"),
     }
     reports = [x for name, value in others if name == "validation" for x in value.values()]
@@ -199,17 +200,16 @@ def test_sites_equal_a_simulation_with_plain_sums(loss_scale, tmp_path):
         assert result.summary["complete"] and result.summary["best_validation"]["step"] == STEPS
 
 
-def test_the_validations_of_two_sites_are_pooled_only_with_consent(tmp_path):
+def test_a_site_without_validation_data_receives_the_pooled_score(tmp_path):
+    step = make_step(None)[1]
+
     def run(name, **connection):
         x, y = records_of(name)
         validation = (x[:0], y[:0]) if name == "a" else (x, y)
         options = {"batch_size": BATCH_SIZE, "steps": 2, "validation": validation, "devices": 1}
         return ccl_jax.train_at_site(step, START, (x, y), name=name, **options, **connection)
 
-    step = make_step(None)[1]
-    with pytest.raises(ValueError, match=r"for validation \(0 at a, 320 at b, 10 at c\)"):
-        at_sites(tmp_path, run)
-    results = at_sites(tmp_path, functools.partial(run, trust_peers=True))
+    results = at_sites(tmp_path, run)
     a, b, c = (result.summary["validation"] for result in results)
     wanted = (320 * b["local"]["loss"] + 10 * c["local"]["loss"]) / 330
     assert a["pooled"]["loss"] == pytest.approx(wanted)
@@ -257,7 +257,6 @@ def test_sum_over_sites_sends_only_masked_values(received, tmp_path):
         np.testing.assert_allclose(result["sum"], list(map(math.fsum, columns)), rtol=1e-13)
     assert {name for name, _ in received[0]} == {
         "public keys",
-        "masked contributors",
         "masked sum over sites",
     }
     for array in arrays_in(received[0]):
@@ -278,19 +277,14 @@ def test_a_key_that_a_forwarding_site_has_replaced_is_refused(tmp_path, monkeypa
         )
 
 
-@pytest.mark.parametrize("has_consent", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_image_sites_mask_the_initial_classifier_and_keep_their_scores(
-    has_consent, received, digits, tmp_path
-):
+def test_image_sites_mask_the_initial_classifier_and_keep_their_scores(received, digits, tmp_path):
     flags = with_network(["--train=last:1", "--model=hub:NETWORK"], tmp_path)
     flags += ["--algorithm=tree-all-reduce", "--epochs=1", "--batch_size=34"]
-    # Only with consent does the masked classifier include the rare classes, as the plain one does.
-    data, masks = digits("abc"), f"--secure_sums={not has_consent}"
-    assert digits_of_sites.simulate(data, tmp_path / "simulated", *flags, masks) == 0
-    consent = f"--trust_peers={has_consent}"
-    real_sites.train("abc", data, tmp_path, *digits_of_sites.COMMON, *flags, consent)
+    data = digits("abc")
+    assert digits_of_sites.simulate(data, tmp_path / "simulated", *flags, "--nosecure_sums") == 0
+    real_sites.train("abc", data, tmp_path, *digits_of_sites.COMMON, *flags, "--trust_peers")
     real, simulated = (ccl_jax.load_run(tmp_path / name) for name in ("b", "simulated"))
-    assert_close(real.variables(0), simulated.variables(1), atol=1e-4 if has_consent else 0)
+    assert_close(real.variables(0), simulated.variables(1), atol=1e-4)
     names = {name for of_site in received.values() for name, _ in of_site}
     assert "masked initial classifier" in names
     assert not names & {"initial classifier", "gradients", "test results"}
@@ -326,11 +320,6 @@ def test_a_state_that_cannot_be_averaged_is_refused():
         step(init(START, x[0], {"hash": np.uint32(0)}), (x, x[..., 0]))
 
 
-def test_a_total_of_two_remaining_sites_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="To continue, remove `min_sites`"):
-        train(tmp_path, make_step(secure=None)[1], min_sites=2)
-
-
 def test_a_masked_run_cannot_be_resumed_without_masks(tmp_path):
     train(tmp_path, make_step(secure=None)[1])
     assert json.loads((tmp_path / "a/program.json").read_text())["settings"]["secure_sums"]
@@ -341,8 +330,8 @@ def test_a_masked_run_cannot_be_resumed_without_masks(tmp_path):
 def test_a_run_that_began_without_masks_needs_consent_for_further_steps(tmp_path):
     finished, *_ = train(tmp_path, make_step(secure=False)[1], steps=2, trust_peers=True)
     step = make_step(secure=None)[1]
-    again, *_ = train(tmp_path, step, steps=2)
+    again, *_ = train(tmp_path, step, steps=2, trust_peers=False)
     np.testing.assert_array_equal(again.consensus[0], finished.consensus[0])
     with pytest.raises(ValueError, match="a run that began without masks"):
-        train(tmp_path, step, steps=4)
+        train(tmp_path, step, steps=4, trust_peers=False)
     assert train(tmp_path, step, steps=4, trust_peers=True)[0].summary["steps"] == 4

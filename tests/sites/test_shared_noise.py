@@ -10,6 +10,7 @@ from flax import linen as nn
 
 import ccl_jax
 from ccl_jax.privacy import centring
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver import group
 from ccl_jax.sites.driver.step.exchange import InMemory
 from ccl_jax.sites.driver.step.secure_sums import SecureSums, with_shared_noise
@@ -24,6 +25,7 @@ SIZES, WIDTH, STEPS, CLIP = {"a": 50, "b": 20, "c": 5, "d": 1}, 40_000, 5, 2.0
 VARIANCE = STEPS * (1.391 * CLIP / 50) ** 2
 SHARED = {"noise": "shared", "agents": 4}
 PRIVATE = (*digits_of_sites.COMMON, "--dp_epsilon=3", "--dp_sample_rate=1", "--epochs=3")
+PRIVATE += (digits_of_sites.CLASSES,)
 
 
 @pytest.fixture
@@ -133,7 +135,9 @@ def test_the_scale_and_the_number_of_sums_do_not_depend_on_the_values(dtype, mon
     rows = [[1e-20, 0.3, 2.0**90, np.nan], [0, 0.3, -(2.0**90), 1], [0, 0.3, 5, np.inf]]
     values = {site: [np.array(row, dtype)] for site, row in enumerate(rows)}
     group = with_shared_noise([0], std=12.0, sites=3)  # Multiples of 1/4.
-    (total,) = SecureSums(InMemory(nx.cycle_graph(3), True)).total("x", values, [group])
+    (total,) = SecureSums(InMemory(nx.cycle_graph(3), True), Protection.PRIVATE).total(
+        "x", values, [group]
+    )
     assert total.tolist() == [0, 0.75, 5, 1]
     assert [flags for _, flags, _ in attempts] == [[3]]
 

@@ -110,8 +110,14 @@ MISTAKES = {
         [*BERLIN, "--topology=star"],
     ),
     "connect": (lambda text: f'edges = [["oslo", "lyon"]]\n{text}', [*BERLIN, "--check"]),
-    "lyon is unreachable at": (str, [*BERLIN, "--check", "--patience=0"]),
-    "pass --trust_peers at every site": (str, [*BERLIN, "--check", "--algorithm=dsgd"]),
+    "lyon is unreachable at": (str, [*BERLIN, "--check", "--patience=0", "--trust_peers"]),
+    "--trust_peers at every site": (str, [*BERLIN, "--check", "--patience=0"]),
+    "dp_total_epsilon is -1.0": (str, [*BERLIN, "--dp_total_epsilon=-1"]),
+    "sites.toml is not a ledger": (
+        str,
+        [*BERLIN, "--check", "--trust_peers", "--ledger=sites.toml"],
+    ),
+    "There is no ledger at": (str, [*BERLIN, "--show_ledger"]),
 }
 
 
@@ -126,7 +132,7 @@ def test_a_mistake_is_explained_in_one_line(message, text, tmp_path, capsys):
 
 
 def test_the_check_passes_if_all_sites_run_it(text, capsys):
-    common = ["--sites=sites.toml", "--model=resnet8", "--check"]
+    common = ["--sites=sites.toml", "--model=resnet8", "--check", "--trust_peers"]
     real_sites.run_in_threads([[*common, f"--name={x}"] for x in ("berlin", "lyon", "oslo")])
     assert capsys.readouterr().out.count("All neighbours are reachable") == 3
 

@@ -35,18 +35,6 @@ ALL = Remedies({"int8": 4, "int4": 7, "int2": 12}, True, True, True, True)
         ({"computing": 2.0}, Remedies(), "computing", "cannot be reduced"),
         (
             {"computing": 2.0},
-            ALL._replace(keeps_floor=lambda _, n: n >= 20),
-            "computing",
-            "=20 when",
-        ),
-        (
-            {"computing": 2.0},
-            ALL._replace(keeps_floor=lambda *_: False),
-            "computing",
-            "whole batch",
-        ),
-        (
-            {"computing": 2.0},
             ALL._replace(keeps_objective=lambda: False),
             "computing",
             "would change the objective",

@@ -26,12 +26,14 @@ from tests.support.array_sites import NAMES, RING, Crash
 pytestmark = pytest.mark.usefixtures("quick_redial")
 
 VALUES = {"a": 1.0, "b": 20.0, "c": 300.0}
-PLAIN = {"secure_sums": False, "trust_peers": True}
+PLAIN = {"secure_sums": False}
 
 
 def total(folder, name, values=VALUES, **arguments):
     usual = {"sites": folder / "sites.toml", "name": name, "workdir": folder / name}
-    return ccl_jax.sum_over_sites(values[name], **usual | {"topology": RING} | arguments)
+    return ccl_jax.sum_over_sites(
+        values[name], **usual | {"topology": RING, "trust_peers": True} | arguments
+    )
 
 
 def begin(function, *positional, **arguments):

@@ -13,14 +13,14 @@ from tests.tasks.test_private_tables import SCHEMA
 from tests.tasks.test_tabular import hospitals
 
 
-def test_real_sites_need_no_consent_and_equal_the_simulation(tmp_path, one_device, quick_redial):
+def test_real_sites_equal_the_simulation(tmp_path, one_device, quick_redial):
     (data := tmp_path / "data").mkdir()
     hospitals(data)
     flags = ["--task=tabular", "--label_column=ill", "--epochs=2"]
     alone = [f"--data_dir={data}", f"--workdir={tmp_path}/all", "--devices=1", "--nofigures"]
     assert cli.run_main(train.main, train.DEFAULTS, None, ["train", *flags, *alone]) == 0
     real_sites.write_site_file(tmp_path, "abcd")
-    flags += [f"--sites={tmp_path}/sites.toml", "--noalone"]
+    flags += [f"--sites={tmp_path}/sites.toml", "--noalone", "--trust_peers"]
     own = [[f"--name={x}", f"--data_dir={data / x}", f"--workdir={tmp_path / x}"] for x in "abcd"]
     assert real_sites.exit_codes_in_threads([[*flags, *x] for x in own]) == [0] * 4
     stored = [json.loads((tmp_path / x / "task.json").read_text()) for x in ("all", *"abcd")]
@@ -34,6 +34,7 @@ def test_the_check_compares_the_columns_of_all_sites(tmp_path, one_device, quick
     hospitals(data)
     real_sites.write_site_file(tmp_path, "abcd")
     flags = ["--task=tabular", "--label_column=ill", "--check", f"--sites={tmp_path}/sites.toml"]
+    flags.append("--trust_peers")
     own = [[f"--name={x}", f"--data_dir={data / x}", f"--workdir={tmp_path / x}"] for x in "abcd"]
     # On the ring, c is no neighbour of a.
     pd.read_csv(data / "c/t.csv").drop(columns="rare").to_csv(data / "c/t.csv", index=False)

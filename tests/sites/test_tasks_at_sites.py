@@ -63,7 +63,6 @@ def site_flags(folder, name):
 
 
 def at_sites(folder, *flags):
-    # The sites are too small for a total to hide them.
     flags = ["--noalone", *flags, "--trust_peers"]
     return real_sites.exit_codes_in_threads([[*flags, *site_flags(folder, x)] for x in SIZES])
 
@@ -101,8 +100,8 @@ def test_sites_equal_the_simulation(method, folder):
 
 @pytest.mark.slow
 def test_a_slow_site_chooses_its_batch_size_and_keeps_it(folder, monkeypatch):
-    def measure(task, connection):
-        return balancing.Speed(4.0 if connection.site == 1 else 1.0, 0.0, 8, 0, 0)
+    def measure(task):
+        return balancing.Speed(4.0 if task.step._exchange.here == (1,) else 1.0, 0.0, 8)
 
     monkeypatch.setattr(balancing, "measure", measure)
     flags = [
@@ -158,7 +157,7 @@ def test_a_site_caches_its_programs_before_it_builds_the_task(folder, capsys):
 
 
 def test_the_simulation_has_the_defaults_of_real_sites(folder):
-    """With 32 examples per step at a, the last batches of b and c hold too few for the floor."""
+    """With 32 examples per step at a, the last batches of b and c hold too few for the default."""
     for name, size in {"a": 100, "b": 25, "c": 25}.items():
         x = np.random.default_rng(ord(name)).normal(size=(size, 3))
         for place in ("all", name):
@@ -169,18 +168,9 @@ def test_the_simulation_has_the_defaults_of_real_sites(folder):
     simulation = ccl_jax.load_run(folder / "simulation")
     assert simulation.config.secure_sums and simulation.config.batch_size == 40
 
-    def at_all_sites(*more):
-        return real_sites.exit_codes_in_threads(
-            [
-                [*flags, "--epochs=2", "--noalone", *more, *site_flags(folder, name)]
-                for name in SIZES
-            ]
-        )
-
-    assert at_all_sites("--check", "--batch_size=32") == [2, 2, 2]
-    assert at_all_sites("--check") == [0, 0, 0]
+    assert at_sites(folder, *flags, "--epochs=2", "--check") == [0, 0, 0]
     assert not (folder / "a").exists()
-    assert at_all_sites() == [0, 0, 0]
+    assert at_sites(folder, *flags, "--epochs=2") == [0, 0, 0]
     run = ccl_jax.load_run(folder / "a")
     assert (run.step, run.config.batch_size) == (simulation.step, 40)
 
@@ -220,7 +210,9 @@ def test_early_stopping_keeps_the_best_model_and_the_test_examples(folder, capsy
 
 
 def test_the_check_compares_the_settings(folder, capsys):
-    flags = {x: ["--task=shapes", "--check", *site_flags(folder, x)] for x in SIZES}
+    flags = {
+        x: ["--task=shapes", "--check", "--trust_peers", *site_flags(folder, x)] for x in SIZES
+    }
     flags["c"].append("--lr=0.5")
     assert real_sites.exit_codes_in_threads(list(flags.values())) == [2, 2, 2]
     assert "lr is 0.1 at a and 0.5 at c" in capsys.readouterr().err

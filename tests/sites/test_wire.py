@@ -179,7 +179,7 @@ def test_fuzzed_control_frames_never_raise():
         "keyed_digest": "",
         "certificate": "",
     }
-    status = Status(entry, "x", 1, ["y"], "", {}, "", "", {})._asdict()
+    status = Status(entry, "x", 1, ["y"], "", {}, "", "")._asdict()
     hello = {"instance": "x", "uptime_ms": 1, "is_check": False, "settings": {"lr": 1}}
     position = {"step": 0, "slot": -1, "offset": 0, "crc": 0, "heard": -1}
     conversation = [

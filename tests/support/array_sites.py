@@ -46,7 +46,7 @@ def train(program, folder, site, **arguments):
         "weights": next(iter(weights), None),
     }
     usual |= {"sites": folder / "sites.toml", "name": site, "workdir": folder / site}
-    usual["trust_peers"] = True  # The batches are too small for a total to hide them.
+    usual["trust_peers"] = True
     usual["devices"] = 1  # Compiling for all virtual devices is slower.
     return ccl_jax.train_at_site(**usual | {"steps": STEPS, "batch_size": BATCH_SIZE} | arguments)
 

@@ -33,6 +33,7 @@ SITES = {
 TESTS = 10
 
 COMMON = ("--dataset=npz", "--model=mlp", "--noprogress", "--nofigures", "--checkpoint_every=1")
+CLASSES = "--class_names=digit 0,digit 1,digit 2,digit 3"
 GOSSIP = "--algorithm=qg-dsgdm-n"
 # 25 steps per epoch, for tests that interrupt a run at a certain step.
 MANY_STEPS = "--batch_size=4"

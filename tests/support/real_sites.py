@@ -82,7 +82,7 @@ def flags_of(name, data, folder):
 
 
 def trusting_flags_of(name, data, folder):
-    """Like `flags_of`, with the consent that gossip, compression and two sites need."""
+    """Like `flags_of`, with the consent that a run without privacy needs."""
     return [*flags_of(name, data, folder), "--trust_peers"]
 
 

@@ -33,7 +33,7 @@ def main(folder, name, fault=""):
         stored_sums.write = kill
     x = np.float64(array_sites.X[array_sites.SHARDS[array_sites.NAMES.index(name)]])
     common = {"sites": folder / "sites.toml", "name": name, "workdir": folder / name}
-    common |= {"topology": array_sites.RING, "patience": 1}
+    common |= {"topology": array_sites.RING, "patience": 1, "trust_peers": True}
     count, sums = ccl_jax.sum_over_sites((len(x), x.sum(axis=0)), label="mean", **common)
     own_squares = np.square(x - sums / count).sum(axis=0)
     squares = ccl_jax.sum_over_sites(own_squares, label="variance", **common)

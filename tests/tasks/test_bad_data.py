@@ -186,7 +186,9 @@ MISSING = {
 
 @pytest.mark.parametrize("kind", MISSING)
 def test_other_missing_values_are_named(register, kind):
-    with pytest.raises(ValueError, match=r"position \[77\] \(client b\). Replace missing"):
+    with pytest.raises(
+        ValueError, match=r"position \[77\] \(client b\). (Replace|Remove) .*missing"
+    ):
         load(register, MISSING[kind])
 
 

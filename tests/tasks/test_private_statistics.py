@@ -165,11 +165,12 @@ def test_balanced_weights_of_images_come_from_noisy_counts():
     np.testing.assert_allclose(run.objective.class_weights, totals.mean() / totals)
 
 
-def test_a_heart_task_with_exact_statistics_is_not_private(tmp_path):
+def test_only_the_heart_task_with_public_constants_is_private(tmp_path):
     write_hospitals(tmp_path)
     for task in ("heart", "heart-flamby"):
         config = ccl_jax.Config(
             task=task, data_dir=str(tmp_path), agents=4, dp_epsilon=3, devices=1
         )
         stated = ccl_jax.prepare(config.replace(dp_sample_rate=1)).data.guarantee
-        assert not stated.private and "exact statistics" in stated.statement
+        assert stated.private == (task == "heart")
+    assert "exact statistics" in stated.statement

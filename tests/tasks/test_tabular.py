@@ -209,14 +209,10 @@ def test_a_point_can_separate_thousands_in_a_file_with_semicolons(texts, beside,
     assert encoding.numbers(files.read(path, ["count"]), "count").tolist() == wanted
 
 
-def test_values_of_fewer_than_three_sites_are_not_inputs(tmp_path):
+def test_values_that_few_sites_have_are_inputs(tmp_path):
     _, fitted = read(hospitals(tmp_path))
-    assert {x.name: x.categories for x in fitted.categorical}["ward"] == ("general",)
-    assert fitted.unused["rare"] == "fewer than 3 sites share its values"
-    _, alone = read(tmp_path / "a/t.csv")
-    assert {x.name: x.categories for x in alone.categorical}["ward"] == ("general", "icu")
-    consenting = sources.read_task(settings(tmp_path), ccl_jax.tasks.Site(trusts_peers=True))
-    assert "rare" not in consenting.preprocessing["unused"]
+    assert {x.name: x.categories for x in fitted.categorical}["ward"] == ("general", "icu")
+    assert "rare" in fitted.input_names
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ from ccl_jax.runs.preparation.building import (
     make_model,
     make_plan,
     make_topology,
-    obstacles_to_masks,
+    outline_step,
     precision,
     prepare,
     prepare_memory,

@@ -5,7 +5,7 @@ import dataclasses
 import numpy as np
 
 from ccl_jax import algorithms, models, trees
-from ccl_jax.data import floor, site_batches
+from ccl_jax.data import site_batches
 from ccl_jax.network.setup import Forwarding
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import feeding
@@ -30,11 +30,10 @@ def apply(run: Run) -> Run:
     share = _optimizer_share(config)
     gradient = (1 - share) * rates.seconds_per_step
     fixed, forwarding = _delegate(run, share * rates.seconds_per_step)
-    sizes = _choose(run, gradient, fixed)
+    sizes = site_batches.balanced_sizes(whole, gradient, fixed)
     data = dataclasses.replace(run.data, agent_batch_sizes=tuple(sizes))
     if min(sizes) == whole:
-        reason = "the times and the minimum of masked sums" if config.secure_sums else "the times"
-        data, note = run.data, f"keeps whole batches, given {reason}"
+        data, note = run.data, "keeps whole batches, given the times"
     elif not _keeps_objective(run, data):
         data, note = (
             run.data,
@@ -84,18 +83,6 @@ def _delegate(run: Run, update_seconds: np.ndarray) -> tuple[np.ndarray, Forward
     messages = np.bincount(list(plan.sources.values()), minlength=len(update_seconds))
     forwarding = Forwarding(size, messages, rounds=max(plan.depths.values()))
     return np.array(list(plan.seconds.values())), forwarding
-
-
-def _choose(run: Run, gradient_seconds: np.ndarray, fixed_seconds: np.ndarray) -> list[int]:
-    data, whole = run.data, run.data.padded_batch_size
-    due = np.minimum(data.partition.sizes, whole).tolist()
-    if data.fixed_steps is None:
-        due = floor.fewest_per_step(data.partition.sizes[:, None].tolist(), whole)
-
-    def suffices(sizes: list[int]) -> bool:
-        return not run.config.secure_sums or floor.holds(np.minimum(due, sizes).tolist())
-
-    return site_batches.balanced_sizes(whole, gradient_seconds, fixed_seconds, suffices)
 
 
 def _keeps_objective(run: Run, data: Data) -> bool:

@@ -143,7 +143,7 @@ class Run:
 
     def describe_exchange(self) -> str | None:
         """What sites send each other, once the step is traced; None if the data are in one place."""
-        return self.data.location.describe_exchange(self.config, self.network, self.start_bytes)
+        return self.data.location.describe_exchange(self.config, self.network)
 
     @property
     def dataset(self) -> datasets.Dataset | datasets.StreamedDataset:

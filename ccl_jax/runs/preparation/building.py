@@ -45,6 +45,7 @@ from ccl_jax.runs.storage import unsaved
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.training import private_step, secure_sums
 from ccl_jax.training.merge import make_merge
+from ccl_jax.training.objective import Objective
 
 # A graph of more takes long to build: a mixing matrix of 100,000 agents has 80 GB.
 _MANY_AGENTS = 1000
@@ -335,11 +336,11 @@ def check_method(config: Config) -> None:
     _parts.make_parts(config, Objects())
 
 
-def obstacles_to_masks(config: Config) -> list[secure_sums.Obstacle]:
-    """Returns the settings with which real sites cannot use secure sums."""
+def outline_step(config: Config) -> tuple[Objective, list[secure_sums.Obstacle]]:
+    """Returns a run's objective, and the settings with which real sites cannot use secure sums."""
     network, objective, _ = _parts.make_parts(config, Objects())
-    method = algorithms.get(config.algorithm)
-    return secure_sums.obstacles_of_step(method, network, objective, config.gossip_batch_stats)
+    method, gossips_statistics = algorithms.get(config.algorithm), config.gossip_batch_stats
+    return objective, secure_sums.obstacles_of_step(method, network, objective, gossips_statistics)
 
 
 def _check_image_settings(config: Config) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
 from ccl_jax.devices import hosts
+from ccl_jax.models import pretrained
 from ccl_jax.models.finetuning import HEAD, FineTuned
 from ccl_jax.network.traffic import all_reduce_bytes
 from ccl_jax.privacy import centring
@@ -66,11 +67,18 @@ def message_bytes(config: Config, seen: Seen) -> int:
     return all_reduce_bytes(size, config.agents)
 
 
+def may_be_fitted(config: Config) -> bool:
+    """Whether the settings start the classifier from `ridge`, which reads the images without noise."""
+    needs_start = (
+        pretrained.source_of(config.model) and config.train != HEAD and not config.init_from
+    )
+    return bool(needs_start) and config.dp_epsilon is None
+
+
 def _is_fitted(config: Config, seen: Seen) -> bool:
-    """Whether the classifier starts from `ridge`, which reads the images without noise."""
     model, dataset = seen
-    needs_start = isinstance(model, FineTuned) and model.train != HEAD and not config.init_from
-    return needs_start and config.dp_epsilon is None and not isinstance(dataset, StreamedDataset)
+    is_streamed = isinstance(dataset, StreamedDataset)
+    return isinstance(model, FineTuned) and may_be_fitted(config) and not is_streamed
 
 
 def _centre(config: Config, seen: Seen, data: Data) -> np.ndarray:

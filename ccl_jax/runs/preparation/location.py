@@ -77,6 +77,6 @@ class DataLocation:
         params, model_state = plan.fetch(models)
         return {"params": params, **model_state}
 
-    def describe_exchange(self, config: Config, network: Network, start_bytes: int) -> str | None:
+    def describe_exchange(self, config: Config, network: Network) -> str | None:
         """Returns what leaves the owners of the data, if a user needs to know; the step is traced."""
         return None

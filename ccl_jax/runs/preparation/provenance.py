@@ -205,7 +205,7 @@ def check_unchanged(
     if "data" not in before and not stored_data.has_same_split(directory, data):
         changed.append("split")
     new_run = f"start a new run from its model with --init_from={path}"
-    is_current = formats.is_current(directory.settings())
+    is_current = formats.has_current_rules(directory.settings())
     if changed:
         others = " and another ".join(_FIXED[name] for name in changed)
         cause = "" if is_current else ", or this release reads or splits its data differently"

@@ -111,7 +111,7 @@ class Data:
             return None
         stated = self._guarantee_of(self.privacy, self.budget or self.privacy.epsilon())
         if self.init_from:
-            stated = after(_guarantee_of_model(self.init_from), stated)
+            stated = after(guarantee_of_model(self.init_from), stated)
         if self.privacy.secret and self.releases and self.releases.seed is not None:
             stated = not_private(stated, "the noise of its statistics is derived from the seed")
         return functools.reduce(not_private, self.privacy_gaps, stated)
@@ -122,11 +122,15 @@ class Data:
             scope = UNLINKED_RECORDS
         if not self.is_simulated:
             scope += " Each of the other sites states the unit for its own images."
+        agents = most_agents(self.groups_by_agent)
+        return guarantee(mechanism, budget, self._units, agents, self.copies, scope)
+
+    @functools.cached_property
+    def copies(self) -> int:
+        """The largest number of identical training images, or of protected groups that share one."""
         positions, groups = np.concatenate(self._local_shards), self.protected_groups
         images = _image_records(self.dataset, positions)
-        copies = most_copies(images, None if groups is None else groups[positions])
-        agents = most_agents(self.groups_by_agent)
-        return guarantee(mechanism, budget, self._units, agents, copies, scope)
+        return most_copies(images, None if groups is None else groups[positions])
 
     @property
     def protected_groups(self) -> np.ndarray | None:
@@ -256,7 +260,7 @@ def groups_of(dataset: AnyDataset) -> np.ndarray | None:
     return getattr(dataset, "users", None)
 
 
-def _guarantee_of_model(path: str) -> Guarantee | None:
+def guarantee_of_model(path: str) -> Guarantee | None:
     """Returns the guarantee of a run directory's or an export's model; None if it states none."""
     place = Path(path).expanduser()
     try:

@@ -15,7 +15,7 @@ from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.models import hub, pretrained
 from ccl_jax.runs.config import IN_MEMORY, Config
-from ccl_jax.runs.storage import formats
+from ccl_jax.runs.storage import formats, task_file
 from ccl_jax.runs.storage.directory import RunDirectory
 
 AnyDataset = Dataset | StreamedDataset
@@ -48,10 +48,21 @@ def first_set(config: Config) -> AnyDataset:
 
 def read_task(config: Config, site: tasks.Site = tasks.Site()) -> tasks.TaskDataset:  # noqa: B008
     """Reads the examples of a run's task."""
+    if config.resume and (stored := stored_run(config)):
+        site = continuing(config, stored, site)
     task, shows_progress = tasks.get(cast(str, config.task)), config.progress and not config.quiet
     settings = {name: getattr(config, name) for name in (*tasks.SETTINGS, *tasks.TEXT_SETTINGS)}
     files = (config.data_dir, config.download, config.mirror)
     return tasks.load(task, *files, shows_progress, site, **settings)
+
+
+def continuing(config: Config, directory: RunDirectory, site: tasks.Site) -> tasks.Site:
+    """Makes a task keep the preprocessing with which the run in a directory has begun."""
+    if (stored := task_file.read(directory)) is None:
+        return site
+    # A schema is read again, so that a change of it is noticed.
+    preprocessing = None if config.schema else stored.preprocessing
+    return site._replace(preprocessing=preprocessing, has_sums=bool(stored.sums))
 
 
 def all_sets(config: Config, first: AnyDataset | None = None) -> list[AnyDataset]:
@@ -152,7 +163,7 @@ def read_source(config: Config, source: _Source, beside: int | None = None) -> A
             raise
         raise ValueError(_describe_lack_of_sites(config, Path(place))) from error
     except ValueError as error:
-        if (stored := stored_run(config)) and not formats.is_current(stored.settings()):
+        if (stored := stored_run(config)) and not formats.has_current_rules(stored.settings()):
             error.args = (
                 f"{error} An earlier release started the run. If its split cannot be restored, "
                 f"start a new run from its model with --init_from={stored.path}.",

@@ -1,6 +1,7 @@
 """Divides the examples of a task among the agents of a run."""
 
 import dataclasses
+import functools
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, cast
 
@@ -72,9 +73,10 @@ class DividedTask(run_data.Data):
         if not self.is_simulated:
             remarks.append(run_data.UNLINKED_RECORDS)
         agents = privacy.most_agents(self.groups_by_agent)
-        return privacy.guarantee_of_task(mechanism, budget, agents, self._most_copies(), *remarks)
+        return privacy.guarantee_of_task(mechanism, budget, agents, self.copies, *remarks)
 
-    def _most_copies(self) -> int:
+    @functools.cached_property
+    def copies(self) -> int:
         """Identical examples are copies, unless the task has assigned them to different groups."""
         train = self.dataset.train
         if train.groups is not None and self.protected_groups is not None:

@@ -15,7 +15,7 @@ import numpy as np
 
 from ccl_jax import privacy
 
-FORMAT = 9
+FORMAT = 10
 
 PRIVACY_DEFAULTS = {"dp_delta": 1e-5, "dp_unit": "image", "dp_secret": False}
 """The values of the privacy settings that were not passed, up to format 8. Format 9 stores None."""
@@ -43,9 +43,9 @@ def of(settings: Mapping[str, Any]) -> int:
     return found
 
 
-def is_current(stored: Mapping[str, Any]) -> bool:
-    """Whether a run or a record was started in the current format."""
-    return of(stored) == FORMAT
+def has_current_rules(stored: Mapping[str, Any]) -> bool:
+    """Whether a run was started with today's rules for reading, splitting and training."""
+    return of(stored) >= 9
 
 
 def settings(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -120,6 +120,22 @@ def site_record(value: Mapping[str, Any]) -> dict[str, Any]:
     unknown = {"salt": "", "keyed_digest": "", "certificate": ""}
     roster = [unknown | entry for entry in value["roster"]]
     return {**value, "roster": roster, "data_digest": ""}
+
+
+def site_speed(value: Mapping[str, Any]) -> dict[str, Any]:
+    """Migrates a site's speed in the roster. Format 9 also stored limits for its batch size."""
+    return {name: x for name, x in value.items() if name not in ("per_step", "min_sites")}
+
+
+def site_sum(value: Mapping[str, Any]) -> dict[str, Any]:
+    """Migrates a stored sum. Format 9 did not record whether it is exact, so it counts as such."""
+    return {"is_exact": True, **value}
+
+
+def ledger_entry(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields of a line of a site's ledger, which exists since format 10."""
+    of(stored)  # Raises for a later format.
+    return {name: x for name, x in stored.items() if name != "made_with"}
 
 
 # The keys of program.json were phrases of error messages before format 6.

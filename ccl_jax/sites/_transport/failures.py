@@ -19,7 +19,18 @@ class Refusal(ValueError):
     """Ends a run or sum at all sites, which all raise a ValueError with this reason.
 
     The message is sent to the other sites, so it must contain only settings and facts of the roster.
+
+    Attributes:
+      local: Further sentences, which only this site shows.
     """
+
+    def __init__(self, message: str, local: str = "") -> None:
+        super().__init__(message)
+        self.local = local
+
+    def at_this_site(self) -> ValueError:
+        """Returns the error that this site raises."""
+        return ValueError(f"{self} {self.local}".strip())
 
 
 @contextlib.contextmanager

@@ -119,12 +119,13 @@ class Label(NamedTuple):
 
 
 class Message(NamedTuple):
-    """A complete message to one neighbour. Its `protection` is checked by the link, and is not sent."""
+    """A complete message to one neighbour. Its `protection` and `name` stay at this site."""
 
     key: Key
     label: Label
     payload: payloads.Payload
     protection: Protection = Protection.NONE
+    name: str = ""
 
 
 class Chunk(NamedTuple):

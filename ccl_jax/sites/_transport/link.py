@@ -86,6 +86,7 @@ class Link:
       has_sent_result: Whether the neighbour has fetched the messages of the step `RESULT`.
       peer_limit_bytes: The size of the largest log that the neighbour can keep for this site.
       bytes_sent: The bytes of all frames that were sent, including repeated ones.
+      names_sent: The names of the messages that this process has begun to send.
       bytes_received: The bytes of all frames that were received.
     """
 
@@ -116,6 +117,7 @@ class Link:
         self.has_sent_result = False
         self.peer_limit_bytes: float = math.inf
         self.bytes_sent = 0
+        self.names_sent: frozenset[str] = frozenset()
         self.bytes_received = 0
         # The neighbour's process that has asked to continue at `first_step`.
         self._offered_by: str | None = None
@@ -407,6 +409,8 @@ class Link:
                 if message is None:
                     return None
                 size = frames.HEADER_BYTES + len(message.payload)
+                if message.name and message.name not in self.names_sent:
+                    self.names_sent |= {message.name}
                 self.timer.begin_message(message.key.step, message.label.name, size)
                 self._sending = frames.encode_message(
                     message, self._bytes_at_peer(message), chunk_bytes

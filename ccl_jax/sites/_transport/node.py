@@ -74,6 +74,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
 
     Attributes:
       login_error: Set once the proxy has rejected the login, which is then never repeated.
+      used_links: The links of all connections so far, including those of earlier calls.
 
     Raises:
       ValueError: If neither end of an edge has an address, if TLS cannot tell two certificates apart,
@@ -92,6 +93,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
         self.entries, self.site, self.key, self.process = entries, site, key, process
         self._listen, self.proxy = listen, proxy
         self.login_error: LoginError | None = None
+        self.used_links: set[Link] = set()
         self._server: grpc.Server | None = None
         self._is_closing = threading.Event()
         self._sessions: set[Session] = set()
@@ -241,6 +243,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
         process = self._stand_ins.get(entry.name, self.process)
         if process is not self.process:
             (link,) = process.links.values()
+        self.used_links.add(link)
         session = Session(process, link, peer)
         self._sessions.add(session)
         if self.is_closing or process is not self._stand_ins.get(entry.name, self.process):

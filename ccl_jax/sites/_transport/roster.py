@@ -26,7 +26,6 @@ class Status(NamedTuple):
       values: The settings that it has derived from these facts, which must be equal at all sites.
       token: A random text while it is ready to train, and otherwise "".
       confirms: The checksum of all sites' entries and tokens, if it has seen all of them ready.
-      contribution: The numbers of examples that it will add to masked totals, once it has compiled.
     """
 
     entry: dict[str, Any]
@@ -37,12 +36,9 @@ class Status(NamedTuple):
     values: dict[str, Any]
     token: str
     confirms: str
-    contribution: dict[str, Any]
 
 
-_STATUS_TYPES = dict(
-    zip(Status._fields, (dict, str, int, list, str, dict, str, str, dict), strict=True)
-)
+_STATUS_TYPES = dict(zip(Status._fields, (dict, str, int, list, str, dict, str, str), strict=True))
 
 
 class Roster:

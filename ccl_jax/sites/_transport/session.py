@@ -1,7 +1,7 @@
 """The protocol of one connection, which is the same at both ends and independent of gRPC.
 
 HELLO     comes first, with the settings and the roster. The connection ends if the settings differ,
-          or if the two sites belong to different runs.
+          or if the two sites belong to different runs. A site that refuses sends its reason instead.
 SUM       frames carry a stored sum to a neighbour that is still computing it. Such a connection has
           no other purpose, and the receiver ends it; see `handover`.
 ROSTER    follows, and is repeated whenever the sender's roster changes.
@@ -56,6 +56,9 @@ _FIRST_CHUNK_BYTES = 16 << 10
 
 # After a crash, a neighbour may consider the old connection alive until it notices the silence.
 _DUPLICATE_SECONDS = 45
+
+REFUSAL = "refusal"
+"""The only setting in the HELLO of a site that refuses."""
 
 
 @dataclasses.dataclass
@@ -179,13 +182,17 @@ class Session:
         self._stage = process.handover.stage(is_leaving=process.departure is not None)
         self.closed = threading.Event()
         self.peer_instance: str | None = None
+        settings, roster = process.settings, process.roster.to_fields()
+        if process.departure is not None and process.departure.is_refusal:
+            # Without consent, even the names of columns and classes must stay here.
+            settings, roster = {REFUSAL: process.departure.message}, {"statuses": {}, "agreed": []}
         self.send(
             Kind.HELLO,
             instance=process.instance,
             uptime_ms=self._uptime_ms,
             is_check=process.is_check,
-            settings={**process.settings, **handover.to_settings(self._stage)},
-            roster=process.roster.to_fields(),
+            settings={**settings, **handover.to_settings(self._stage)},
+            roster=roster,
         )
 
     @property

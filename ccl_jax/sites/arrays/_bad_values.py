@@ -37,19 +37,6 @@ def check_labels(program: UserProgram, name: str, data: SiteData | HeldOutData) 
     examples.check_labels(f"the {name}", data.examples)
 
 
-def check_class_indices(name: str, data: SiteData | HeldOutData) -> None:
-    """Raises ValueError for a missing label, which has turned a column of integers into floats."""
-    if data.examples is None or not data.scan.has_non_finite:
-        return
-    for found in bad_data.non_finite_values(data.examples):
-        if found.array == "targets":
-            raise ValueError(
-                f"{_describe(found, name, data)}. Remove that example, or give it the label -1, and "
-                "convert the labels to integers. For other targets than classes, pass a loss_fn to "
-                "make_train_step."
-            )
-
-
 class DataCheck:
     """Tests a site's data with the initial model. Nothing is compiled unless a value is suspect.
 

@@ -17,6 +17,7 @@ from ccl_jax.privacy import Guarantee, Mechanism
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.arrays import _columns, _reading
 from ccl_jax.sites.driver import fingerprints
+from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.training.library import batching, examples, grain_sources
 from ccl_jax.training.objective import Objective
 
@@ -71,6 +72,7 @@ class OrderedData(NamedTuple):
       steps: The number of steps of an epoch.
       order: Maps an epoch, counted from 1, to its rows and their mask, both `[steps, batch]`. A private
         run does not use it.
+      disclosure: The messages of the task's run.
       guarantee: The statement of a private task.
       settings: Further values that must be equal at all sites of a new run.
       flags: The flags that connect the site, which are saved for --resume.
@@ -80,6 +82,7 @@ class OrderedData(NamedTuple):
     given: Any
     steps: int
     order: Callable[[int], tuple[np.ndarray, np.ndarray]]
+    disclosure: Disclosure
     guarantee: Guarantee | None = None
     settings: Mapping[str, Any] = {}
     flags: Mapping[str, Any] = {}
@@ -125,6 +128,7 @@ class SiteData:
             self.examples = examples.of("data", data, weights)
         else:
             self.examples, data = self._ordered.examples, self._ordered.given
+        self.disclosure = None if self._ordered is None else self._ordered.disclosure
         self.guarantee = None if self._ordered is None else self._ordered.guarantee
         self.settings = {} if self._ordered is None else self._ordered.settings
         self.flags = {} if self._ordered is None else dict(self._ordered.flags)
@@ -182,23 +186,6 @@ class SiteData:
         epoch, position = divmod(step, self.epoch_steps(sizes))
         rows, _ = self._order(sizes, site, epoch)
         return rows[position] if self.is_whole_batch else rows[position][batch.origin[1][0]]
-
-    def has_constant_batch(self, sizes: Sequence[int], site: int) -> bool:
-        """Whether every batch holds all examples, unless the run is private."""
-        _, mask = self._order(sizes, site, 0)
-        return bool((mask.sum(axis=1) >= self._size).all())
-
-    def fewest_per_step(
-        self, sizes: Sequence[int], site: int, counted: np.ndarray, first_epoch: int, steps: int
-    ) -> int:
-        """Returns the smallest number of `counted` examples in the batches of a run's steps."""
-        length, fewest = self.epoch_steps(sizes), min(self.site_batch_size, self._size)
-        # If all examples count, every epoch has batches of the same lengths.
-        for done in range(0, 1 if counted.all() else steps, length):
-            rows, mask = self._order(sizes, site, first_epoch + done // length)
-            per_step = (mask & counted[rows]).sum(axis=1)
-            fewest = min(fewest, int(per_step[: steps - done].min()))
-        return fewest
 
     def epoch_steps(self, sizes: Sequence[int]) -> int:
         """Returns the number of steps of an epoch."""
@@ -295,25 +282,6 @@ def ignores_labels(scan: Scan, objective: Objective) -> bool:
     return objective.loss_fn is None and (scan.has_negative_label or has_ignored_class)
 
 
-def counted_rows(data: examples.Examples, scan: Scan, objective: Objective) -> np.ndarray:
-    """Returns whether each example enters the loss, as far as its weights and labels tell."""
-    class_weights = np.asarray(objective.class_weights or [1])
-    reads_labels = ignores_labels(scan, objective)
-    if not reads_labels and not data.has_weights:
-        return np.ones(data.size, bool)
-
-    def is_counted(rows: np.ndarray) -> np.ndarray:
-        _, labels, weights = data.batch(rows[None])
-        counted = np.reshape(weights, (len(rows), -1)) != 0
-        if reads_labels:
-            labels = np.reshape(labels, (len(rows), -1))
-            counted = counted & (labels >= 0) & (class_weights.take(labels, mode="clip") != 0)
-        return counted.any(axis=1)
-
-    starts = range(_ROWS_PER_READ, data.size, _ROWS_PER_READ)
-    return np.concatenate([is_counted(rows) for rows in np.split(np.arange(data.size), starts)])
-
-
 def _check_marked_gaps(name: str, data: Any) -> None:
     """Reports missing values that would not become NaN when the data are converted to arrays."""
     if not isinstance(data, tuple | list):
@@ -348,7 +316,7 @@ def _must_repeat_first_epoch(data: Any, needs_fixed_order: bool) -> bool:
 
 
 def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> Scan:
-    """Reads all data, and does so twice if they may be random."""
+    """Reads all data, and does so twice if they may be random. Refuses missing targets."""
 
     def scan_once() -> Scan:
         checksum, of_targets = hashlib.sha256(), hashlib.sha256(b"targets")
@@ -375,6 +343,9 @@ def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> Scan
         return Scan(*digests, has_negative_label, label, magnitude, has_non_finite)
 
     scan = scan_once()
+    if scan.has_non_finite:  # A batch checks its targets, and the run must not meet them later.
+        for start in range(0, data.size, _ROWS_PER_READ):
+            data.batch(np.arange(start, min(start + _ROWS_PER_READ, data.size))[None])
     if not data.may_be_random or (second := scan_once()).digest == scan.digest:
         return scan
     has_fixed_targets = second.target_digest == scan.target_digest

@@ -22,16 +22,15 @@ from ccl_jax.sites.arrays import (
     _columns,
     _data,
     _description,
+    _disclosure,
     _garbage,
     _task,
 )
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
-from ccl_jax.sites.arrays._validation import ValidationOptions
 from ccl_jax.sites.driver import (
     absences,
-    consent,
     earlier_results,
     history,
     run_identity,
@@ -39,6 +38,7 @@ from ccl_jax.sites.driver import (
 )
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection, from_site_file
+from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.sites.driver.life import Site
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step.routing import graph_of_sites
@@ -91,6 +91,8 @@ def train_at_site(
     site_batch_size: int | str | None = None,
     proxy: str | None = None,
     trust_peers: bool = False,
+    ledger: str | os.PathLike | None = None,
+    dp_total_epsilon: float | None = None,
 ) -> SiteResult:
     """Runs a step from `make_train_step` on this site's data, together with the other sites.
 
@@ -99,9 +101,9 @@ def train_at_site(
     rounding, that of a simulation with `batches` and the same `batch_size` and `seed`. Compression
     magnifies such rounding errors. "diloco" always averages in the last step.
 
-    With "tree-all-reduce" and three or more sites, the gradients are masked, so a site learns only their
-    total. That total must include 16 examples from at least two other sites. Any other run is refused,
-    unless it is differentially private or every site passes `trust_peers=True`.
+    The run is refused unless the step is differentially private or every site passes
+    `trust_peers=True`, because the other sites could recover single examples. That holds even with
+    "tree-all-reduce" and three or more sites, which mask their gradients and learn only the total.
 
     Training begins when all sites are connected, and have the same initial state and computation.
     Repeating the call resumes an interrupted run, and returns the result of a finished one. With more
@@ -161,7 +163,7 @@ def train_at_site(
       early_stopping: The number of validations without improvement after which the run ends. With the
         schedule of `recommended`, it does not end before the learning rate has decayed.
       share_validation: Whether the sites pool their validation scores. The default is True, except in a
-        private run, whose guarantee does not cover them.
+        private run. Its guarantee does not cover them, so True needs `trust_peers=True`.
       validation_metrics: Any of "balanced_accuracy", "macro_f1" and "auc". To pool them, the sites
         exchange counts per class.
       best_metric: The metric that selects the best model and controls early stopping.
@@ -179,9 +181,13 @@ def train_at_site(
         state that its `on_step` sees is then some steps old.
       proxy: The HTTP proxy through which this site dials its neighbours, as "http://HOST:PORT" or
         "http://USER:PASSWORD@HOST:PORT". The password is sent only to the proxy.
-      trust_peers: Whether this site accepts that the others could reconstruct its examples. Gossip,
-        feature losses, compression, two sites and very small batches need this consent from every
-        site, unless the step is private. Sums are still masked if the step allows that.
+      trust_peers: Whether this site accepts that the others could recover its examples. Every message
+        that differential privacy does not cover needs this consent. Sums are still masked if the step
+        allows that.
+      ledger: The file in which this site records its runs and sums. Use one for each set of patients.
+        The default is ~/.local/state/ccl_jax/ledgers/NAME.jsonl, or is under `XDG_STATE_HOME`.
+      dp_total_epsilon: The largest epsilon of all runs in the ledger together. The site refuses a run
+        that would exceed it, and therefore any run without differential privacy.
 
     Returns:
       A `SiteResult` with the consensus model, this site's state and a summary.
@@ -237,9 +243,8 @@ def train_at_site(
       ...         lambda w, x: x @ w, ring, loss_fn=optax.squared_error, **ccl_jax.recommended(1000)
       ...     )
       ...     params = jnp.zeros(x.shape[1])
-      ...     return ccl_jax.train_at_site(
-      ...         step, params, (x, y), batch_size=32, steps=1000, sites="sites.toml", name=name
-      ...     )
+      ...     options = {"sites": "sites.toml", "name": name, "trust_peers": True}
+      ...     return ccl_jax.train_at_site(step, params, (x, y), batch_size=32, steps=1000, **options)
     """
     parts = step_parts.of(step)
     privacy, topology = parts.objective.privacy, parts.network.topology
@@ -274,23 +279,19 @@ def train_at_site(
         parts,
     )
 
-    datasets: dict[str, _data.SiteData | _data.HeldOutData] = {"data": own_data}
-    if validating is not None:
-        datasets["validation"] = validating.data
-    if parts.objective.loss_fn is None:
-        for argument, dataset in datasets.items():
-            _bad_values.check_class_indices(argument, dataset)
-
-    connection = from_site_file(sites, name, key, listen, patience, proxy, trust_peers, min_sites)
+    connection = from_site_file(
+        sites, name, key, listen, patience, proxy, trust_peers, min_sites, ledger, dp_total_epsilon
+    )
     connection = dataclasses.replace(connection, flags=own_data.flags, balances=balances)
     _checks.graph(topology, "the step's graph", connection)
-    options = _task.Options(
-        steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating
-    )
     directory = RunDirectory(workdir or Path("runs") / name)
     stored = _description.read(directory)
-    safeguards = _safeguards(parts, connection, stored, validating)
-    parts = parts.with_masks(safeguards.is_masked)
+    obstacles = _disclosure.obstacles_to_masks(parts, connection, stored)
+    parts = parts.with_masks(not obstacles)
+    sent, guarantee = _disclosure.of_run(parts, obstacles, steps, own_data, validating, directory)
+    options = _task.Options(
+        steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating, guarantee
+    )
     # The data of a run that has begun cannot change, so only new data are checked.
     is_new_validation = stored is None or not stored["settings"]["has_validation"]
     columns = own_data.columns
@@ -325,7 +326,7 @@ def train_at_site(
                     own_data,
                     options,
                     connection,
-                    safeguards,
+                    sent,
                     call,
                     serve,
                 )
@@ -340,23 +341,6 @@ def train_at_site(
         SiteLog(None).note(absences.describe(summary))
     params, model_state = result.consensus
     return result._replace(consensus=(placement.for_user(params), model_state))
-
-
-def _safeguards(
-    parts: step_parts.StepParts,
-    connection: Connection,
-    stored: _description.Description | None,
-    validation: ValidationOptions | None,
-) -> consent.Safeguards:
-    obstacles = consent.obstacles_to_masks(
-        connection.entries, parts.obstacles_to_masks(), _description.wants_masks(parts, stored)
-    )
-    is_private = (mechanism := parts.objective.privacy) is not None
-    consent.check_shared_noise(None if mechanism is None else mechanism.colluders, obstacles)
-    sends_scores = obstacles and validation is not None and validation.is_shared
-    return consent.Safeguards(
-        obstacles, is_private, "share_validation=True" if sends_scores else None
-    )
 
 
 def _check_values(
@@ -375,7 +359,7 @@ def _run(
     data: _data.SiteData,
     options: _task.Options,
     connection: Connection,
-    safeguards: consent.Safeguards,
+    disclosure: Disclosure,
     call: history.Call,
     serves: bool,
 ) -> tuple[Summary, TrainState | None]:
@@ -410,7 +394,7 @@ def _run(
         record=record,
         is_valid_facts=_data.is_valid_facts,
         has_common_state=program.has_common_state,
-        safeguards=safeguards,
+        disclosure=disclosure,
         call=call,
     )
     with log.recording_errors():

@@ -54,6 +54,7 @@ class SiteResult(NamedTuple):
     - `validation` and `best_validation` are the last and the best validation.
     - `planned_steps` is the original length of a run that stopped early.
     - `changes` lists the changes at each extension of the run.
+    - `privacy` is the guarantee of a private run.
 
     Attributes:
       consensus: `(params, model_state)` of the mean of all sites' models, without an agents axis.

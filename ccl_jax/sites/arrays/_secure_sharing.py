@@ -6,7 +6,6 @@ from typing import Any
 import numpy as np
 
 from ccl_jax.runs.storage.directory import plain
-from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.arrays._scores import ALL_SITES
 from ccl_jax.sites.arrays._sharing import Contribution, Pooled, Sharing
 from ccl_jax.sites.driver.step import secure_sums
@@ -26,9 +25,6 @@ class SecureSharing(Sharing):
       zeros: The totals of no examples.
       metrics: The names of the class metrics.
     """
-
-    # The reports have no scores, and the rows have only totals.
-    _protection = Protection.PUBLIC
 
     def __init__(self, exchange: Exchange, zeros: Totals, metrics: Sequence[str]) -> None:
         super().__init__(exchange, zeros.counts, metrics=())

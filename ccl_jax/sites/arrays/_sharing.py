@@ -22,7 +22,6 @@ import numpy as np
 from ccl_jax.runs.storage.directory import plain
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.formats import Arrays, Spec
-from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.arrays import _early_stopping, _scores
 from ccl_jax.sites.arrays._counts import CountsFormat
 from ccl_jax.sites.arrays._scores import Row
@@ -87,9 +86,6 @@ class Sharing:
       metrics: The names of the class metrics.
     """
 
-    # Reports and rows hold the exact scores of single sites.
-    _protection = Protection.NONE
-
     def __init__(self, exchange: Exchange, zeros: Counts, metrics: Sequence[str]) -> None:
         self._exchange, self._zeros, self._metrics = exchange, zeros, metrics
         (self._site,) = exchange.here
@@ -100,9 +96,7 @@ class Sharing:
         report = own.report | {"best": _stamp(own.saved_best)}
         if self._metrics and (pooled := self._pool_along_tree(own.counts)):
             report["pooled"] = pooled
-        reports = self._exchange.all_gather(
-            "validation", {self._site: report}, _is_valid_report, self._protection
-        )
+        reports = self._exchange.all_gather("validation", {self._site: report}, _is_valid_report)
 
         counted = [site for site, x in reports.items() if _scores.has_finite_loss(x["scores"])]
         pooled = reports.get(self._root, {}).get("pooled")
@@ -114,7 +108,7 @@ class Sharing:
         if own.known_best and any(x["best"] != _stamp(own.known_best) for x in reports.values()):
             supplement["best"] = own.known_best
         supplements = self._exchange.all_gather(
-            "validation", {self._site: supplement}, self._is_valid_supplement, self._protection
+            "validation", {self._site: supplement}, self._is_valid_supplement
         )
 
         if pooled is not None and is_pooled:
@@ -173,15 +167,11 @@ class Sharing:
 
     def _share_over(self, tree: Tree, format: Arrays, own: Best | None) -> Best | None:
         exchange, site, name = self._exchange, self._site, "best validation"
-        held = exchange.all_gather(
-            name, {site: _stamp_with_model(own)}, _is_valid_stamp, self._protection
-        )
+        held = exchange.all_gather(name, {site: _stamp_with_model(own)}, _is_valid_stamp)
         source = max(sorted(held), key=lambda other: _step_of(held[other]))
         lacking = {other for other in held if held[other] != held[source]}
         offered = own.row if own and site == source and lacking else None
-        row = exchange.all_gather(
-            name, {site: offered}, _scores.is_valid_row, self._protection
-        ).get(source)
+        row = exchange.all_gather(name, {site: offered}, _scores.is_valid_row).get(source)
 
         # The model travels from the source up to the root, and from there down all other branches.
         path = [source]
@@ -195,7 +185,7 @@ class Sharing:
         def to_child(edge: Edge) -> list[np.ndarray] | None:
             return leaves if edge[1] in lacking and edge[1] not in path else None
 
-        sweeps = Sweeps(exchange, "best model", tree, exchange.has_all_members, exchange.of_models)
+        sweeps = Sweeps(exchange, "best model", tree, exchange.has_all_members, exchange.of_steps)
         for arrivals in (sweeps.up(format, to_parent), sweeps.down(format, to_child)):
             for _, received in arrivals:
                 leaves = received

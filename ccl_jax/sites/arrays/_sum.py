@@ -16,10 +16,11 @@ from ccl_jax import graphs, trees
 from ccl_jax._core import messages
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import frames
-from ccl_jax.sites._transport.protection import Protection
+from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites.arrays import _checks, _columns
-from ccl_jax.sites.driver import consent
+from ccl_jax.sites.driver import consent, disclosure
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection, from_site_file
+from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.sites.driver.joint_sum import JointSum, Summands
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.task import PyTree
@@ -31,13 +32,13 @@ class TaskValues(NamedTuple):
 
     Attributes:
       values: The values.
-      risk: The `Safeguards.risk` of that run, so that a site refuses it before its first sum.
-      is_public: Whether the values are only the sizes of the sites, which need no protection.
+      disclosure: The messages of the sum.
+      refusal: The site's refusal of that run, if any, which it announces before its first sum.
     """
 
     values: PyTree
-    risk: str | None
-    is_public: bool = False
+    disclosure: Disclosure
+    refusal: Refusal | None
 
 
 @messages.python_names(messages.LIBRARY_SPELLINGS)
@@ -55,6 +56,8 @@ def sum_over_sites(
     proxy: str | None = None,
     secure_sums: bool | None = None,
     trust_peers: bool = False,
+    ledger: str | os.PathLike | None = None,
+    dp_total_epsilon: float | None = None,
 ) -> PyTree:
     """Sums a pytree over all real sites, for example to standardise their inputs before training.
 
@@ -65,13 +68,12 @@ def sum_over_sites(
     `workdir` to `train_at_site`. A site that has missed or lost the sum then receives it from a
     neighbour, even while the others train.
 
-    The values are masked, so the other sites learn only the sum. No noise is added:
+    No noise is added, so the sum is refused unless every site passes `trust_peers=True`:
 
-    - All sites learn the sum, and the names, shapes, dtypes and axis labels of the leaves. Each can
-      subtract its own values. The sum is therefore refused unless at least three sites have values
-      that are not all zero, or every site passes `trust_peers=True`.
-    - The function cannot count the examples behind the values. A sum over few examples reveals them.
-    - Differential privacy of the training does not cover the sum, or its effect on the model.
+    - Three or more sites mask their values. All sites learn the sum, and the names, shapes, dtypes and
+      axis labels of the leaves. Each can subtract its own values, so a sum can reveal single records.
+    - Differential privacy of the training does not cover the sum, or its effect on the model. The
+      total of the site's ledger becomes "no guarantee".
 
     Args:
       values: A pytree of real arrays and Python numbers, with the same structure, shapes and dtypes at
@@ -91,8 +93,9 @@ def sum_over_sites(
       proxy: The HTTP proxy through which this site dials its neighbours, as for `train_at_site`.
       secure_sums: Whether to mask the values. By default, three or more sites do. Without masks, a
         site sees the exact values of some neighbours. See docs/secure_sums.md.
-      trust_peers: Whether this site accepts that the others could recover its values. A sum without
-        masks, or with data from fewer than three sites, needs this consent from every site.
+      trust_peers: Whether this site accepts that the others could recover its values.
+      ledger: The file in which this site records the sum, as for `train_at_site`.
+      dp_total_epsilon: The limit of `train_at_site`. A site that has one refuses every sum.
 
     Returns:
       The sums, in the structure of `values`. Floating-point arrays are added and returned as NumPy
@@ -134,7 +137,9 @@ def sum_over_sites(
       >>> def shared_mean(name, x):
       ...     ring = ccl_jax.graphs.make("ring", 3)
       ...     own = {"count": len(x), "sum": x.sum(axis=0, dtype=np.float64)}
-      ...     total = ccl_jax.sum_over_sites(own, sites="sites.toml", name=name, topology=ring)
+      ...     total = ccl_jax.sum_over_sites(
+      ...         own, sites="sites.toml", name=name, topology=ring, trust_peers=True
+      ...     )
       ...     return total["sum"] / total["count"]
     """
     if not isinstance(label, str) or not re.fullmatch(r"[a-z0-9_-]{1,100}", label):
@@ -142,20 +147,24 @@ def sum_over_sites(
             f"label is {label!r}, but it becomes part of a file name. Use 1 to 100 lowercase letters, "
             "digits, hyphens and underscores."
         )
-    connection = from_site_file(sites, name, key, listen, patience, proxy, trust_peers)
+    connection = from_site_file(
+        sites, name, key, listen, patience, proxy, trust_peers, None, ledger, dp_total_epsilon
+    )
     graph = _graph(topology, connection)
-    values, risk, is_public = values if isinstance(values, TaskValues) else (values, None, False)
-    obstacles = consent.obstacles_to_masks(connection.entries, [], secure_sums)
-    connection = dataclasses.replace(connection, secure_sums=not (obstacles or is_public))
+    if not isinstance(values, TaskValues):
+        obstacles = consent.obstacles_to_masks(connection.entries, [], secure_sums)
+        content = disclosure.of_statistics(is_masked=not obstacles, is_private=False)
+        remedy = "replace the sum by public constants"
+        values = TaskValues(values, Disclosure("sum", [content], obstacles, remedy), None)
+    values, sent, refusal = values
+    connection = dataclasses.replace(
+        connection, secure_sums=any(x.is_masked for x in sent.contents)
+    )
     summands = _summands(values, name, len(connection.entries))
-    if is_public:
-        summands = summands._replace(protection=Protection.PUBLIC, risk=risk)
-    else:
-        summands = summands._replace(risk=risk or consent.risk_of_sum(obstacles))
     directory = RunDirectory(workdir or Path("runs") / name)
     log = SiteLog(directory.path)
     with directory.lock(), log.recording_errors():
-        sums = JointSum(connection, directory, log, graph, label, summands).result()
+        sums = JointSum(connection, directory, log, graph, label, summands, sent).result(refusal)
     leaves, structure = jax.tree.flatten(values)
     pairs = zip(sums, leaves, strict=True)
     results = [x.item() if type(own) in (bool, int, float) else x for x, own in pairs]

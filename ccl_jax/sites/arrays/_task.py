@@ -1,6 +1,5 @@
 """A user's program and data as a task for the driver, with its metrics and progress bar."""
 
-import functools
 import math
 import sys
 import time
@@ -12,24 +11,23 @@ import numpy as np
 from tqdm import tqdm
 
 from ccl_jax import trees
+from ccl_jax.privacy import Guarantee
 from ccl_jax.runs.storage import signals
 from ccl_jax.runs.storage.directory import RunDirectory, writing_to
 from ccl_jax.sites._transport import labels
 from ccl_jax.sites.arrays import (
     _description,
     _devices,
-    _guarantee,
     _optimizers,
     _result,
     _step_logs,
 )
 from ccl_jax.sites.arrays._bad_values import DataCheck
-from ccl_jax.sites.arrays._data import SiteData, counted_rows, ignores_labels
+from ccl_jax.sites.arrays._data import SiteData, ignores_labels
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._validation import Validation, ValidationOptions
 from ccl_jax.sites.driver import bottleneck, model_mean, recovery, reductions
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
-from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step import secure_sums, sweeps
@@ -49,7 +47,7 @@ Changes = list[dict[str, Any]]
 
 
 class Options(NamedTuple):
-    """The arguments of `train_at_site` that control the loop."""
+    """The arguments of `train_at_site` that control the loop, and the statement of a private run."""
 
     steps: int
     checkpoint_every: int
@@ -57,6 +55,7 @@ class Options(NamedTuple):
     on_step: Callable[[TrainState, StepMetrics], Any] | None
     progress: bool
     validation: ValidationOptions | None
+    guarantee: Guarantee | None
 
 
 class ArrayTask(Task):
@@ -164,16 +163,6 @@ class ArrayTask(Task):
             self._last_batch = number, batch
             yield batch
 
-    def contribution(self, epoch_offset: int) -> Contribution:
-        data, sizes, site = self._data, self._sizes, self._site
-        if not self._exchange.is_secure:  # Plain sums have no floor.
-            return Contribution([sizes[site]], 0, False)
-        if self.is_private:
-            return Contribution([sizes[site]], 0, False, self._pooled_examples)
-        fewest = data.fewest_per_step(sizes, site, self._counted, epoch_offset, self._options.steps)
-        is_constant = data.has_constant_batch(sizes, site)
-        return Contribution([sizes[site]], fewest, is_constant, self._pooled_examples)
-
     def after_step(
         self, state: TrainState, metrics: StepMetrics, progress: Progress, seconds: float
     ) -> Progress:
@@ -230,7 +219,7 @@ class ArrayTask(Task):
             if not np.isfinite(squared).all():
                 raise self._diverged("The distance between the sites' models is no longer finite.")
             exchange, values = self._exchange, {self._site: [squared]}
-            means = sweeps.mean(exchange, "distance to consensus", values, exchange.of_models)
+            means = sweeps.mean(exchange, "distance to consensus", values, exchange.of_steps)
             mean_square = float(means[0])
         if self._validation is not None:
             self._validate(self._validation, self.steps, consensus, is_last=True)
@@ -249,23 +238,6 @@ class ArrayTask(Task):
         program, self.site_batch_size = self._program, self._data.site_batch_size
         own = program.program._replace(item=self._data.own_example)
         self.step = SiteStep(own, np.arange(len(self.names)), self._exchange, program.shapes)
-
-    @functools.cached_property
-    def _counted(self) -> np.ndarray:
-        """Whether each training example enters the loss."""
-        with self._data.reader.lock:
-            return counted_rows(self._data.examples, self._data.scan, self._program.parts.objective)
-
-    @functools.cached_property
-    def _pooled_examples(self) -> int:
-        """The number of this site's examples that enter a pooled validation."""
-        validation, objective = self._options.validation, self._program.parts.objective
-        if validation is None or not validation.is_shared or validation.data.examples is None:
-            return 0
-        with self._data.reader.lock:
-            return int(
-                counted_rows(validation.data.examples, validation.data.scan, objective).sum()
-            )
 
     def _bad_value(self) -> str | None:
         """Describes a value in the last batch that the model or the loss cannot handle."""
@@ -323,9 +295,9 @@ class ArrayTask(Task):
             entries["changes"] = [
                 x | {"changed": list(map(labels.of, x["changed"]))} for x in changes
             ]
-        if (privacy := self._program.parts.objective.privacy) is not None:
+        privacy, stated = self._program.parts.objective.privacy, self._options.guarantee
+        if privacy is not None and stated is not None:
             # A stop can depend on the data, so it does not lower the guarantee's epsilon.
-            stated = _guarantee.of_site(privacy, planned, self._data, self._directory)
             entries["privacy"] = privacy.summary() | {"steps": planned} | stated._asdict()
         return entries
 

@@ -3,6 +3,8 @@
 A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
 
   connection, site_log   how a site reaches the others, and its log file
+  disclosure, consent    the messages of a run or sum, and the rule by which a site refuses them
+  ledger, recording      the record of all runs and sums of a site, and one call's entry
   life                   the phases of a run: `start`, `training` and `ending`
   balancing              the batch sizes with which all sites take the same time
   following              slow sites that receive the updated model from a neighbour

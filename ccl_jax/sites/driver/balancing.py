@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
-from ccl_jax.data import floor, site_batches
+from ccl_jax.data import site_batches
+from ccl_jax.runs.storage import formats
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.driver import bottleneck
-from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.task import Task
 from ccl_jax.training import delegation, evaluated_weights
 from ccl_jax.training.state import TrainState
@@ -39,16 +39,12 @@ class Speed(NamedTuple):
       gradient_seconds: The part of the site's step that depends on the batch size.
       fixed_seconds: The rest of its step, without messages.
       batch_size: The length of the batches that it has timed.
-      per_step: That of its `Contribution`.
-      min_sites: The smallest group for which it requires the floor of masked totals, or 0 for none.
       follow_seconds: The time in which it could receive an update instead, or 0 if it cannot follow.
     """
 
     gradient_seconds: float
     fixed_seconds: float
     batch_size: int
-    per_step: int
-    min_sites: int
     follow_seconds: float = 0.0
 
     @property
@@ -59,8 +55,9 @@ class Speed(NamedTuple):
 
 def is_valid_speed(value: Any) -> bool:
     """Whether a value from another site has the fields of a `Speed`."""
-    types = dict(zip(Speed._fields, (float, float, int, int, int, float), strict=True))
-    return frames.has_fields(value, types) and all(0 <= x < 2**31 for x in value.values())
+    types = dict(zip(Speed._fields, (float, float, int, float), strict=True))
+    fields = formats.site_speed(value)
+    return frames.has_fields(fields, types) and all(0 <= x < 2**31 for x in fields.values())
 
 
 def may_follow(task: Task, state: TrainState) -> bool:
@@ -69,7 +66,7 @@ def may_follow(task: Task, state: TrainState) -> bool:
     return task.may_delegate and not evaluated_weights.is_schedule_free(optimizer)
 
 
-def measure(task: Task, connection: Connection) -> Speed:
+def measure(task: Task) -> Speed:
     """Times the step of this site."""
     state, follow_seconds = task.initial_state(), 0.0
     if may_follow(task, state):
@@ -85,17 +82,14 @@ def measure(task: Task, connection: Connection) -> Speed:
             times.append(next(steps))
         rounds.append(np.mean(times, axis=0))
     gradient, fixed = np.median(rounds, axis=0).round(6).tolist()
-    has_floor = connection.secure_sums and not connection.trusts_peers
-    min_sites = int(connection.min_sites or len(connection.entries)) if has_floor else 0
-    per_step = task.contribution(0).per_step
-    return Speed(gradient, fixed, task.site_batch_size, per_step, min_sites, follow_seconds)
+    return Speed(gradient, fixed, task.site_batch_size, follow_seconds)
 
 
 def plan(roster: Roster, members: nx.Graph) -> delegation.Plan:
     """Returns which slow members follow which neighbours."""
     if not roster or not all("speed" in entry for entry in roster):
         return delegation.plan(dict.fromkeys(members, 0.0), [])
-    speeds, slow = [Speed(**entry["speed"]) for entry in roster], _slow_sites(roster)
+    speeds, slow = _speeds(roster), _slow_sites(roster)
     links = [
         (source, site, speeds[site].follow_seconds)
         for source, site in members.to_directed().edges
@@ -106,22 +100,15 @@ def plan(roster: Roster, members: nx.Graph) -> delegation.Plan:
 
 def sizes(roster: Roster, graph: nx.Graph, batch_size: int) -> list[int]:
     """Returns the size of each site that has asked for one, and `batch_size` for the others."""
-    speeds = [Speed(**entry["speed"]) for entry in roster]
+    speeds = _speeds(roster)
     fastest, slow, updates = _fastest(speeds), _slow_sites(roster), plan(roster, graph).seconds
     # If a site keeps its batch, its whole step is a fixed time, which the others need not undercut.
     times = [
         (x.gradient_seconds, updates[site]) if site in slow else (0.0, max(x.seconds, fastest))
         for site, x in enumerate(speeds)
     ]
-    groups = [speed.min_sites for speed in speeds if speed.min_sites]
-    agents = np.array([entry["facts"]["agents"] for entry in roster])
-
-    def keeps_floor(sizes: list[int]) -> bool:
-        counts = np.minimum([speed.per_step for speed in speeds], agents * sizes).tolist()
-        return not groups or floor.holds(counts, absent=max(0, len(roster) - min(groups)))
-
     gradient_seconds, fixed_seconds = np.transpose(times)
-    return site_batches.balanced_sizes(batch_size, gradient_seconds, fixed_seconds, keeps_floor)
+    return site_batches.balanced_sizes(batch_size, gradient_seconds, fixed_seconds)
 
 
 def choose(
@@ -137,10 +124,14 @@ def choose(
     size = sizes(roster, graph, task.batch_size)[site]
     if size < task.batch_size and not task.remedies.keeps_objective():
         return task.batch_size, f"{whole}, because a smaller one would change the objective."
-    seconds = [Speed(**entry["speed"]).seconds for entry in roster]
+    seconds = [speed.seconds for speed in _speeds(roster)]
     own, fastest = bottleneck.duration(seconds[site]), bottleneck.duration(min(seconds))
     choice = whole if size == task.batch_size else f"This site takes batches of {size}"
     return size, f"{choice}. A whole batch takes {own} here, and {fastest} at the fastest site."
+
+
+def _speeds(roster: Roster) -> list[Speed]:
+    return [Speed(**formats.site_speed(entry["speed"])) for entry in roster]
 
 
 def _fastest(speeds: Sequence[Speed]) -> float:
@@ -151,7 +142,7 @@ def _fastest(speeds: Sequence[Speed]) -> float:
 
 def _slow_sites(roster: Roster) -> set[int]:
     """Returns the sites that have passed "auto", and are clearly slower than the fastest."""
-    speeds = [Speed(**entry["speed"]) for entry in roster]
+    speeds = _speeds(roster)
     fastest = _fastest(speeds)
     limit = max(_NOISE_FACTOR * fastest, fastest + bottleneck.NOTABLE_SECONDS)
     return {k for k, x in enumerate(speeds) if roster[k].get("balances") and x.seconds > limit}

@@ -39,8 +39,6 @@ class Remedies(NamedTuple):
       keeps_objective: Returns whether a smaller batch leaves the site's loss and weight unchanged. It
         runs a trial, so it is called only when the advice depends on it.
       diloco: Whether the method averages exactly in every step, and DiLoCo could replace it.
-      keeps_floor: Returns whether the masked totals hold enough examples, given a site's name and its
-        smaller batch size.
       is_balanced: Whether the run has begun with --site_batch_size=auto.
       followers: The sites that skip the optimizer's update, so that no other site can match their time.
     """
@@ -52,7 +50,6 @@ class Remedies(NamedTuple):
     on_resume: bool = False
     keeps_objective: Callable[[], bool] = lambda: True
     diloco: bool = False
-    keeps_floor: Callable[[str, int], bool] = lambda site, size: True
     is_balanced: bool = False
     followers: Sequence[str] = ()
 
@@ -211,10 +208,7 @@ def _batch_advice(report: Report, usual_seconds: float, remedies: Remedies) -> s
             "A smaller batch would change the objective of this run, so it needs a faster machine."
         )
     fraction = max(usual_seconds / report.computing, 1 / _LARGEST_REDUCTION)
-    sizes = range(max(1, int(fraction * report.batch_size)), report.batch_size)
-    size = next((size for size in sizes if remedies.keeps_floor(report.site, size)), None)
-    if size is None:
-        return "The masked totals need its whole batch, so it needs a faster machine."
+    size = max(1, int(fraction * report.batch_size))
     flag = f"--site_batch_size={size}"
     when = "when it resumes, or in a new run" if remedies.on_resume else "in a new run"
     if remedies.is_balanced:

@@ -7,10 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from ccl_jax._core import ranges
 from ccl_jax.sites._transport import identity, site_file
 from ccl_jax.sites._transport.proxy import Proxy
 from ccl_jax.sites._transport.proxy import parse as parse_proxy
 from ccl_jax.sites._transport.site_file import Entry
+from ccl_jax.sites.driver import ledger as ledgers
 
 PATIENCE_SECONDS = 60.0
 
@@ -24,6 +26,7 @@ class Connection:
       agents: The number of agents of each site.
       site: The number of this site.
       key: Its private key.
+      ledger: The path of its ledger.
       flags: The flags from which this connection was made, which are saved for --resume.
       listen: The local HOST:PORT, if it differs from the site's address.
       patience_seconds: How long to wait for a disconnected neighbour, also in a check.
@@ -33,6 +36,7 @@ class Connection:
       proxy: The HTTP proxy through which this site dials.
       secure_sums: Whether all sums must be secure.
       trusts_peers: Whether this site consents to messages that may reveal its examples.
+      total_epsilon: The largest total that it accepts for its ledger, if it has a limit.
       topology: The graph that the site file specifies, if any.
     """
 
@@ -40,6 +44,7 @@ class Connection:
     agents: Sequence[int]
     site: int
     key: bytes = dataclasses.field(repr=False)
+    ledger: Path
     flags: dict[str, Any] = dataclasses.field(default_factory=dict)
     listen: str | None = None
     patience_seconds: float = PATIENCE_SECONDS
@@ -49,6 +54,7 @@ class Connection:
     proxy: Proxy | None = None
     secure_sums: bool = False
     trusts_peers: bool = False
+    total_epsilon: float | None = None
     topology: str | None = None
 
     def __post_init__(self) -> None:
@@ -58,11 +64,18 @@ class Connection:
         # A text such as "no" must not count as consent.
         if not isinstance(self.trusts_peers, bool):
             raise ValueError(f"trust_peers is {self.trusts_peers!r}. Pass True or False.")
+        if self.total_epsilon is not None:
+            ranges.check_range("dp_total_epsilon", self.total_epsilon, ranges.POSITIVE)
 
     @property
     def names(self) -> list[str]:
         """The names of all sites."""
         return [entry.name for entry in self.entries]
+
+    @property
+    def others(self) -> list[str]:
+        """The names of the other sites."""
+        return [name for site, name in enumerate(self.names) if site != self.site]
 
     def _check_min_sites(self) -> None:
         count = len(self.entries)
@@ -104,6 +117,8 @@ def from_site_file(
     proxy: str | None = None,
     trust_peers: bool = False,
     min_sites: int | None = None,
+    ledger: str | os.PathLike | None = None,
+    dp_total_epsilon: float | None = None,
 ) -> Connection:
     """Checks a site's key and certificate. `train_at_site` documents the arguments."""
     file = site_file.read(Path(sites))
@@ -117,10 +132,12 @@ def from_site_file(
         [1] * len(file.entries),
         site,
         secret,
+        ledgers.path_of(name, ledger),
         listen=listen,
         patience_seconds=patience,
         min_sites=min_sites,
         proxy=None if proxy is None else parse_proxy(proxy),
         trusts_peers=trust_peers,
+        total_epsilon=dp_total_epsilon,
         topology=file.topology,
     )

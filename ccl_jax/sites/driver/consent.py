@@ -1,79 +1,68 @@
-"""Decides whether a run needs a site's consent, and words the refusal of a site that gives none.
+"""The one rule of real sites, and the words with which a site refuses to break it.
 
-Each site decides for itself. A run needs all sites, so it takes place only if none of them refuses.
+A site sends nothing that depends on its records, unless differential privacy covers it or the site
+consents. Masks are used wherever they work, but do not replace consent, because a total of gradients can
+reveal single examples. Each site decides for itself, and a run takes place only if none refuses.
 """
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from ccl_jax.sites._transport.protection import Protection
+from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.site_file import Entry
+from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.training import secure_sums
 from ccl_jax.training.secure_sums import Obstacle
 
-CONSENT = "pass --trust_peers at every site, if each accepts this risk"
+PRIVATE_FLAG = "--dp_epsilon=3"
+CLASSES_FLAG = "--class_names=NAME1,NAME2"
+
+_CONSENT = "accept this risk with --trust_peers at every site"
 
 
-class Safeguards(NamedTuple):
-    """The protection of a run's messages.
-
-    Attributes:
-      obstacles: The reasons why its sums are not masked; empty if they are.
-      is_private: Whether it trains with differential privacy and secret noise.
-      own_scores: The option with which a site sends its own exact scores, if it does.
-    """
-
-    obstacles: Sequence[Obstacle]
-    is_private: bool = False
-    own_scores: str | None = None
-
-    @property
-    def is_masked(self) -> bool:
-        """Whether all sums are secure."""
-        return not self.obstacles
-
-    @property
-    def of_results(self) -> Protection:
-        """The protection of the trained model and of the scores that a site hands to a neighbour."""
-        if self.risk() is not None:
-            return Protection.NONE
-        return Protection.PRIVATE if self.is_private else Protection.MASKED
-
-    def risk(self, has_begun: bool = False) -> str | None:
-        """Returns the refusal of a site that does not trust its peers; None if the run is protected."""
-        if not self.is_masked and not self.is_private:
-            causes, fixes = _describe(self.obstacles)
-            problem = (
-                f"With {causes}, messages cannot be masked, so the other sites could reconstruct a "
-                "site's examples from its gradients or models."
-            )
-            changes = f"{fixes}; or train with differential privacy"
-            if has_begun:
-                return (
-                    f"{problem} To continue this run, {CONSENT}. Otherwise, pass a new --workdir at "
-                    f"every site, and {changes}."
-                )
-            return f"{problem} To continue, {changes}; or {CONSENT}."
-        if self.own_scores is not None:
-            return (
-                f"With {self.own_scores}, a site sends its exact scores, which reveal information on "
-                "its held-out examples. Differential privacy does not protect them. Remove that "
-                f"option, or {CONSENT}."
-            )
-        return None
-
-
-def risk_of_sum(obstacles: Sequence[Obstacle]) -> str | None:
-    """Like `Safeguards.risk`, for a sum outside of training."""
-    if not obstacles:
-        return None
-    causes, fixes = _describe(obstacles)
-    return (
-        f"With {causes}, a sum cannot be masked, so the other sites could recover a site's exact "
-        f"values, and with them a small site's records. To continue, {fixes}; or {CONSENT}."
+def refusal(planned: Disclosure, has_begun: bool) -> Refusal:
+    """Returns the refusal of a site that has not consented to the exact contents of a run or sum."""
+    masks = ""
+    if planned.obstacles:
+        masks = f", and without masks because of {_listed(x.cause for x in planned.obstacles)}"
+    elif any(content.is_masked for content in planned.exact):
+        masks = "; masks hide each site's part of a sum, but not the total"
+    problem = (
+        f"This {planned.subject} would send {_listed(x.name for x in planned.exact)} without "
+        f"differential privacy{masks}. The other sites could recover "
+        f"{_listed(x.risk for x in planned.exact)}."
     )
+    ways = f"To continue, either {planned.remedy}; or {_CONSENT}."
+    if has_begun:
+        ways = (
+            f"To continue this run, {_CONSENT}. Otherwise, pass a new --workdir at every site, and "
+            f"{planned.remedy}."
+        )
+    return Refusal(f"{problem} {ways}", local=planned.statement)
+
+
+def refusal_of_total(planned: Disclosure, limit: float, local: str) -> Refusal:
+    """Returns the refusal of a site whose ledger would exceed its --dp_total_epsilon."""
+    remedy = planned.remedy if planned.exact else "choose a smaller epsilon at every site"
+    return Refusal(
+        f"This {planned.subject} would exceed the site's limit of --dp_total_epsilon={limit:g}. To "
+        f"continue, either {remedy}, if the limit then suffices; or raise or remove the limit.",
+        local,
+    )
+
+
+def remedy_of(flags: Sequence[str]) -> str:
+    """Returns the `remedy` of a command that needs these flags to run without consent."""
+    if not flags:
+        return ""
+    classes = ", with the classes of all sites" * (CLASSES_FLAG in flags)
+    return f"pass {' '.join(flags)} at every site{classes}"
+
+
+def _listed(phrases: Iterable[str]) -> str:
+    *others, last = dict.fromkeys(phrases)
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def check_shared_noise(colluders: int | None, obstacles: Sequence[Obstacle]) -> None:
@@ -85,12 +74,6 @@ def check_shared_noise(colluders: int | None, obstacles: Sequence[Obstacle]) -> 
         )
     if colluders is not None:
         secure_sums.require_for_shared_noise(obstacles)
-
-
-def _describe(obstacles: Sequence[Obstacle]) -> tuple[str, str]:
-    """Returns the causes and the fixes, each as one phrase."""
-    causes, fixes = zip(*obstacles, strict=True)
-    return " and ".join(causes), " and ".join(fixes)
 
 
 def obstacles_to_masks(

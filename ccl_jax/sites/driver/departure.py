@@ -3,9 +3,11 @@
 import contextlib
 import time
 from collections.abc import Iterator
+from typing import NoReturn
 
 from ccl_jax.sites._transport import failures
 from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites._transport.node import Node
 from ccl_jax.sites.driver.neighbors import Neighbors
 
 # The longest time for which a failed site waits for a neighbour to connect, or to read its messages.
@@ -27,9 +29,17 @@ def delivering_failure(neighbors: Neighbors) -> Iterator[None]:
         yield
     except failures.Refusal as refusal:
         neighbors.process.depart(failures.of_refusal(neighbors.process.name, str(refusal)))
-        raise ValueError(str(refusal)) from None
+        raise refusal.at_this_site() from None
     finally:
         _wait_for_delivery(neighbors)
+
+
+def refuse(node: Node, neighbors: Neighbors, refusal: failures.Refusal) -> NoReturn:
+    """Opens a node only to tell the neighbours of a refusal, and raises it as a ValueError."""
+    # This precedes the first connection, whose handshake must contain nothing else.
+    node.process.depart(failures.of_refusal(node.process.name, str(refusal)))
+    with node, delivering_failure(neighbors):
+        raise refusal
 
 
 def _wait_for_delivery(neighbors: Neighbors) -> None:

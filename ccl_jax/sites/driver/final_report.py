@@ -25,7 +25,7 @@ def exchange(neighbors: Neighbors, task: Task, digest: str) -> tuple[Summary, di
         "consensus": digest,
     }
     is_valid_report = functools.partial(is_valid, is_valid_scores=task.is_valid_scores)
-    protection = neighbors.of_models if task.keeps_scores else Protection.NONE
+    protection = neighbors.of_steps if task.keeps_scores else Protection.NONE
     reports = neighbors.all_gather("final report", {site: own}, is_valid_report, protection)
     records = {other: absences.Record(**report["absences"]) for other, report in reports.items()}
     records[site] = neighbors.record  # Includes failures during this exchange.

@@ -28,12 +28,10 @@ from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.failures import Failure
 from ccl_jax.sites._transport.link import NEW_VIEW, Link
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites._transport.protection import Protection
-from ccl_jax.sites.driver import contributions, key_agreement
+from ccl_jax.sites.driver import key_agreement
 from ccl_jax.sites.driver.absences import History
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.neighbors import START, Neighbors
-from ccl_jax.training import secure_sums
 
 _POLL_SECONDS = 0.05
 
@@ -101,7 +99,6 @@ class Group(Neighbors):
         self._connection, self.is_secure = connection, connection.secure_sums
         self.membership, self.is_formed = Membership(), not self.is_secure
         self._view, self._has_changed_view = 0, False
-        self._contributions: Mapping[int, Any] = {}
         self._colluders: int | None = None
 
     @property
@@ -145,7 +142,7 @@ class Group(Neighbors):
         colluders = int(super().colluders or 0)
         own = Offer(step, checksum, released, view, history, neighbors, self._min_sites, colluders)
         gathered = self.flood(
-            "regroup", {self._node.site: own._asdict()}, _is_valid_offer, self.of_models
+            "regroup", {self._node.site: own._asdict()}, _is_valid_offer, self.of_steps
         )
         offers = {site: Offer(**fields) for site, fields in gathered.items()}
         # A site without a state has forgotten which private steps it has released to the absent sites.
@@ -165,20 +162,6 @@ class Group(Neighbors):
         if self.is_secure:
             self.masks = key_agreement.with_new_keys(self, self._connection)
         return offers
-
-    def check_floor(self, own: contributions.Contribution, batch_size: int) -> None:
-        """Raises Refusal if the secure sums of a new group would not hide their parts."""
-        values = {self._node.site: own._asdict()}
-        self._contributions = self.all_gather(
-            "contributions", values, contributions.is_valid, Protection.PUBLIC
-        )
-        contributions.check(self._contributions, self._connection, batch_size, self.is_private)
-
-    def keeps_floor(self, name: str, site_batch_size: int) -> bool:
-        """Whether `check_floor` would pass if the site of this name had a smaller batch."""
-        return contributions.allows_batch(
-            self._contributions, self._connection, name, site_batch_size
-        )
 
     def require_all_sites(self) -> None:
         if absent := sorted(self.graph.nodes - self.members.nodes):
@@ -297,12 +280,6 @@ class Group(Neighbors):
     @property
     def _tolerates_absence(self) -> bool:
         return True
-
-    @property
-    def _smallest_group(self) -> int:
-        majority = super()._smallest_group
-        needs_floor = self.is_secure and not (self.trusts_peers or self.is_private)
-        return max(majority, secure_sums.FEWEST_SITES) if needs_floor else majority
 
     def _is_given_up(self, link: Link) -> bool:
         return self._gives_up and (link.is_dropped or self._is_overdue(link))

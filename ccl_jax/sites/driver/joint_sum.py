@@ -20,15 +20,12 @@ from typing import Any, NamedTuple
 import networkx as nx
 import numpy as np
 
-from ccl_jax.data import floor
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import comparison, diagnosis, failures, frames
 from ccl_jax.sites._transport.handover import Activity, HandedOver, Handover
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites._transport.session import Process
 from ccl_jax.sites.driver import (
-    consent,
     departure,
     fingerprints,
     history,
@@ -38,7 +35,9 @@ from ccl_jax.sites.driver import (
     stored_sums,
 )
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection
+from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites.driver.recording import Recording
 from ccl_jax.sites.driver.run_identity import Entries
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.start import Start
@@ -75,16 +74,12 @@ class Summands(NamedTuple):
       forms: The original dtype and shape of each array, by name.
       problem: An error message if the site's values cannot be summed, and otherwise "".
       columns: The labels of the arrays' axes, in the form that `comparison` compares.
-      protection: The protection that the arrays have without masks.
-      risk: The refusal of a site that does not trust its peers; None if the sum needs no consent.
     """
 
     arrays: list[np.ndarray]
     forms: dict[str, str]
     problem: str = ""
     columns: dict[str, Any] | None = None
-    protection: Protection = Protection.NONE
-    risk: str | None = None
 
 
 class JointSum:
@@ -97,6 +92,7 @@ class JointSum:
       graph: All sites and the links that they may use.
       label: The name of the sum.
       summands: This site's contribution.
+      disclosure: The messages of the sum.
     """
 
     def __init__(
@@ -107,10 +103,11 @@ class JointSum:
         graph: nx.Graph,
         label: str,
         summands: Summands,
+        disclosure: Disclosure,
     ) -> None:
         self._connection, self._directory, self._log = connection, directory, log
         self._graph, self._label, self._summands = graph, label, summands
-        self._names = [entry.name for entry in connection.entries]
+        self._disclosure, self._names = disclosure, connection.names
         layout = frames.checksum(list(summands.forms.items()))
         forms = summands.forms if len(summands.forms) <= _MAX_NAMED_LEAVES else {}
         facts = {"layout": layout, "forms": forms, "problem": summands.problem}
@@ -126,44 +123,68 @@ class JointSum:
             _new_node, connection, directory, log, graph, label, max_characters
         )
 
-    def result(self) -> list[np.ndarray]:
-        """Returns the sum of each array, from the directory, from a neighbour, or newly computed."""
+    def result(self, refusal_of_run: failures.Refusal | None = None) -> list[np.ndarray]:
+        """Returns the sum of each array, from the directory, from a neighbour, or newly computed.
+
+        Args:
+          refusal_of_run: The site's refusal of a run that this sum prepares, which it announces instead.
+        """
         directory, label = self._directory, self._label
-        patience_seconds = self._connection.patience_seconds
-        if (stored := stored_sums.read(directory, label)) is None:
-            with self._call.recording_failure():
-                stored = StoredSum(self._obtain(), self._own.digest, is_confirmed=False)
-                stored_sums.write(directory, label, stored)
-            self._log.write(f"Stored the sum {label!r}.")
-        else:
+        stored = stored_sums.read(directory, label)
+        id = "" if stored is None else _id_of(stored.shared["entries"])
+        self._recording = Recording(self._connection, directory.path, label, id)
+        refusal = refusal_of_run or self._recording.refusal(self._disclosure)
+        if stored is not None:
             self._check_stored(stored)
             self._log.note(f"Using the sum {label!r} that is stored in {directory.path}.")
-            # The neighbours may have left long ago, so even an infinite patience must end.
-            patience_seconds = min(patience_seconds, PATIENCE_SECONDS)
-        self._call.id = _id_of(stored.shared["entries"])
-        self._call.record_result(functools.partial(_offer_sum, self._new_node, self._call, label))
-        if not stored.is_confirmed and self._wait_for_neighbors(patience_seconds):
-            stored_sums.write(directory, label, stored._replace(is_confirmed=True))
+            self._record_result(stored)
+            if not stored.is_confirmed and refusal is None:
+                with self._recording.open(self._disclosure):
+                    # The neighbours may have left long ago, so even an infinite patience must end.
+                    self._confirm(stored, min(self._connection.patience_seconds, PATIENCE_SECONDS))
+        elif refusal is not None:
+            with self._call.recording_failure():
+                departure.refuse(*self._connect(), refusal)
+        else:
+            with self._recording.open(self._disclosure):
+                with self._call.recording_failure():
+                    is_exact = bool(self._disclosure.exact)
+                    stored = StoredSum(self._obtain(), self._own.digest, False, is_exact)
+                    stored_sums.write(directory, label, stored)
+                self._log.write(f"Stored the sum {label!r}.")
+                self._record_result(stored)
+                self._confirm(stored, self._connection.patience_seconds)
         pairs = zip(stored.shared["sums"], self._summands.arrays, strict=True)
         return [np.array(numbers, like.dtype).reshape(like.shape) for numbers, like in pairs]
 
-    def _obtain(self) -> dict[str, Any]:
-        """Returns the shared part of the `StoredSum`."""
+    def _record_result(self, stored: StoredSum) -> None:
+        call = self._call
+        call.id = _id_of(stored.shared["entries"])
+        call.record_result(functools.partial(_offer_sum, self._new_node, call, self._label))
+
+    def _confirm(self, stored: StoredSum, patience_seconds: float) -> None:
+        if self._wait_for_neighbors(patience_seconds):
+            stored_sums.write(self._directory, self._label, stored._replace(is_confirmed=True))
+
+    def _connect(self) -> tuple[Node, "_AllSites"]:
+        """Returns the node of the sum, which is not open yet, and its exchange."""
         node = self._make_node(Activity.SUMMING)
         diagnosis.check_proxy(node)
         self._log.write(f"Starting the sum {self._label!r}.")
         patience_seconds = self._connection.patience_seconds
-        neighbors = _AllSites(node, self._graph, patience_seconds, self._log.note)
-        refusal = None if self._connection.trusts_peers else self._summands.risk
-        if refusal is not None:  # Before the first connection, whose handshake announces it.
-            node.process.depart(failures.of_refusal(node.process.name, refusal))
+        return node, _AllSites(node, self._graph, patience_seconds, self._log.note)
+
+    def _obtain(self) -> dict[str, Any]:
+        """Returns the shared part of the `StoredSum`."""
+        node, neighbors = self._connect()
         with node, departure.delivering_failure(neighbors):
-            if refusal is not None:
-                raise failures.Refusal(refusal)
             try:
                 return self._compute(node, neighbors)
             except HandedOver as handed_over:
-                return self._accept(handed_over)
+                shared = self._accept(handed_over)
+                # An earlier process of this site has sent its values.
+                self._recording.begin(_id_of(shared["entries"]), self._disclosure)
+                return shared
 
     def _compute(self, node: Node, neighbors: "_AllSites") -> dict[str, Any]:
         process = node.process
@@ -184,6 +205,7 @@ class JointSum:
             _check_facts(roster, self._names)
         self._check_joined(roster, "the other sites are computing")
         join(roster)
+        self._recording.begin(_id_of(roster), self._disclosure)
 
         neighbors.start({})
         neighbors.begin_step(0)
@@ -192,8 +214,7 @@ class JointSum:
             context = f"sum {_id_of(roster)} of {self._own.digest}"
             neighbors.is_secure = True
             neighbors.masks = key_agreement.for_fixed_values(neighbors, self._connection, context)
-            self._check_contributors(neighbors)
-        values, protection = {node.site: self._summands.arrays}, self._summands.protection
+        values, protection = {node.site: self._summands.arrays}, self._disclosure.of_results
         sums = secure_sums.total_of_all_sites(neighbors, "sum over sites", values, protection)
         while any(link.has_unsent for link in process.links.values()):
             time.sleep(_POLL_SECONDS)
@@ -202,23 +223,6 @@ class JointSum:
             "entries": _stored_entries(roster),
             "sums": [x.ravel().tolist() for x in sums],
         }
-
-    def _check_contributors(self, neighbors: Neighbors) -> None:
-        """Counts the sites whose values are not all zero with a secure sum, which names none of them.
-
-        A count of 0 is a usual value. An array of real numbers is all zero only if its site has no data.
-        """
-        arrays = self._summands.arrays
-        is_used = [any(x.any() for x in arrays), *(x.any() for x in arrays if x.dtype.kind == "f")]
-        values = {self._connection.site: [np.array(is_used, np.int64)]}
-        (counts,) = secure_sums.total_of_all_sites(neighbors, "contributors", values)
-        too_few = counts[(counts > 0) & (counts <= floor.FEWEST_OTHER_SITES)]
-        if too_few.size and not self._connection.trusts_peers:
-            raise failures.Refusal(
-                f"Some values of the sum {self._label!r} are zero at all but {too_few[0]} of the "
-                "sites, so the total would reveal the values of one site. A sum needs data from "
-                f"{floor.FEWEST_OTHER_SITES + 1} sites. Add data or sites, or {consent.CONSENT}."
-            )
 
     def _accept(self, handed_over: HandedOver) -> dict[str, Any]:
         """Checks the sum that a neighbour has sent."""
@@ -260,7 +264,9 @@ class JointSum:
 
     def _make_node(self, activity: Activity) -> Node:
         node = self._new_node(activity)
+        life.open_gate(node, self._connection, self._disclosure)
         self._call.attach(node)
+        self._recording.watch(node)
         return node
 
     def _check_stored(self, stored: StoredSum) -> None:
@@ -337,7 +343,8 @@ def _new_node(
     activity: Activity,
 ) -> Node:
     has_trained = (directory.path / "summary.json").exists()
-    handover = Handover(stored_sums.texts(directory), activity, label, has_trained, max_characters)
+    texts = stored_sums.texts(directory, with_exact=connection.trusts_peers)
+    handover = Handover(texts, activity, label, has_trained, max_characters)
     edges = frames.checksum(sorted(map(sorted, graph.edges)))
     settings = {
         **fingerprints.versions(),
@@ -355,6 +362,8 @@ def _offer_sum(
     if stored is None or _id_of(stored.shared["entries"]) != call.id:
         raise ValueError(f"{call.directory.path} no longer holds the sum {label!r}.")
     process = new_node(Activity.WAITING).process
+    if label not in process.handover.texts:
+        raise ValueError(f"This site has not consented to send the sum {label!r}.")
     call.describe_past(process.handover)
     deadline = time.monotonic() + history.OFFER_SECONDS
     with node.answering_as(process, neighbor):

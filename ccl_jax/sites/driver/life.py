@@ -23,7 +23,6 @@ from ccl_jax.sites.driver import (
     absences,
     balancing,
     checkpoints,
-    contributions,
     departure,
     earlier_results,
     history,
@@ -33,10 +32,11 @@ from ccl_jax.sites.driver import (
 )
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import Connection
-from ccl_jax.sites.driver.consent import Safeguards
+from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.sites.driver.ending import Ending, Result, read_result
 from ccl_jax.sites.driver.group import Group
 from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites.driver.recording import Recording
 from ccl_jax.sites.driver.run_identity import Entries, IsValid, OwnData, SiteRecord
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.start import Start
@@ -61,14 +61,16 @@ class Site:
       record: The content of its site.json, if it resumes a run.
       is_valid_facts: Checks the facts that another site has sent about its data.
       has_common_state: The result of `recovery.has_common_state`.
-      safeguards: The protection of the run's messages.
+      disclosure: The run's messages, as far as they are known before the other sites are.
       call: The call of a program that may make several. A command makes only one.
 
     Attributes:
       connection: The argument of the same name, with the decision on masks.
+      directory: The argument of the same name.
       node: Its server and clients.
       neighbors: The exchange that its step must use.
-      refusal: Why it refuses to send the run's messages, or None if it does not.
+      disclosure: The argument of the same name, or its replacement by `declare`.
+      recording: The run's entry in the ledger.
     """
 
     def __init__(
@@ -82,14 +84,13 @@ class Site:
         record: SiteRecord | None,
         is_valid_facts: IsValid,
         has_common_state: bool,
-        safeguards: Safeguards,
+        disclosure: Disclosure,
         call: history.Call | None = None,
     ) -> None:
-        connection = dataclasses.replace(connection, secure_sums=safeguards.is_masked)
-        risk = safeguards.risk(has_begun=record is not None)
-        self.refusal = None if connection.trusts_peers else risk
-        self._safeguards = safeguards
-        self.connection, self._directory, self._log = connection, directory, log
+        connection = dataclasses.replace(connection, secure_sums=disclosure.is_masked)
+        run_id = "" if record is None else frames.checksum(record.roster)
+        self.recording = Recording(connection, directory.path, id=run_id)
+        self.connection, self.directory, self._log = connection, directory, log
         self._record, self._call = record, call
         # A later call must be able to open this run again, without keeping its messages in memory.
         self._reopen = functools.partial(
@@ -100,10 +101,13 @@ class Site:
             settings=settings,
             is_valid_facts=is_valid_facts,
             has_common_state=has_common_state,
-            safeguards=safeguards,
         )
-        handover = Handover(stored_sums.texts(call.directory if call else directory))
+        handover = Handover(
+            stored_sums.texts(call.directory if call else directory, connection.trusts_peers)
+        )
         self.node = make_node(connection, graph, settings, log, is_valid_facts, handover)
+        self.recording.watch(self.node)
+        self._set_disclosure(disclosure)
         self._roster = self.node.process.roster
         if record is not None:
             self._roster.agree(record.roster)
@@ -118,8 +122,13 @@ class Site:
             self.neighbors = Neighbors(
                 self.node, graph, connection.patience_seconds, log.note, connection.min_sites
             )
-        self.neighbors.is_private = safeguards.is_private
-        self.neighbors.trusts_peers = connection.trusts_peers
+        self.neighbors.is_private = disclosure.is_private
+
+    def declare(self, disclosure: Disclosure) -> None:
+        """Completes the disclosure once all sites are known. Raises Refusal if the site objects."""
+        if (refusal := self.recording.refusal(disclosure)) is not None:
+            raise refusal
+        self._set_disclosure(disclosure)
 
     @contextlib.contextmanager
     def joined(self, own: OwnData, prepare: Callable[[Entries], Task]) -> Iterator[Any]:
@@ -130,23 +139,27 @@ class Site:
           prepare: Returns the compiled task for the sites with these entries of the roster.
         """
         self._own = own
-        own.place_in(self._directory)
-        if self.connection.balances and not self._safeguards.is_private:
+        own.place_in(self.directory)
+        if self.connection.balances and not self.disclosure.is_private:
             own.entry["balances"] = True
         diagnosis.check_proxy(self.node, has_begun=self._record is not None)
-        permissions.protect(self._directory.path)
+        permissions.protect(self.directory.path)
         self._log_start()
-        if self.refusal is not None:  # Before the first connection, whose handshake announces it.
-            self.node.process.depart(failures.of_refusal(self.node.process.name, self.refusal))
-        with self.node, departure.delivering_failure(self.neighbors):
-            if self.refusal is not None:
-                raise failures.Refusal(self.refusal)
+        if (refusal := self.recording.refusal(self.disclosure)) is not None:
+            departure.refuse(self.node, self.neighbors, refusal)
+        with (
+            self.recording.open(self.disclosure),
+            self.node,
+            departure.delivering_failure(self.neighbors),
+        ):
             if self._record is None:
                 task = self._wait_for_start(prepare)
             else:
                 self._log.write(f"Resuming the run {self._roster.run_id}.")
                 task = prepare(self._record.roster)
                 self._check_min_sites(task)
+            with self._announcing_errors():
+                self._record_beginning()
             if self.connection.balances:
                 with self._announcing_errors():
                     self._balance(task)
@@ -160,7 +173,7 @@ class Site:
     def train(self, task: Task) -> Summary:
         """Trains inside `joined`, waits until the neighbours have a result, and returns the summary."""
         self._check_batch_size(task)
-        if (failure := stored_failure.read(self._directory)) is not None:
+        if (failure := stored_failure.read(self.directory)) is not None:
             self.neighbors.recall(failure)
         recording = self._call.recording_failure() if self._call else contextlib.nullcontext()
         with recording, self._announcing_errors():
@@ -171,7 +184,7 @@ class Site:
         return summary
 
     def _train(self, task: Task) -> Summary:
-        directory, roster = self._directory, self._roster
+        directory, roster = self.directory, self._roster
         record = SiteRecord(
             self.connection.flags, roster.agreed, self._own.digest, task.site_batch_size
         )
@@ -181,7 +194,9 @@ class Site:
         _keep_common_checkpoints(SiteCheckpoints(directory.checkpoints), roster.agreed)
         self.neighbors.divides_means = formats.divides_means(roster.agreed)
         is_restarted = self._own.entry not in roster.agreed  # Each process draws a new salt.
-        driver = Driver(task, self.neighbors, self._log, roster.run_id, is_restarted)
+        driver = Driver(
+            task, self.neighbors, self._log, roster.run_id, is_restarted, self.recording
+        )
         with signals.stop_signals() as stop:
             summary = task.execute(driver.train)
             if (result := self._read_result(summary)) is None:
@@ -193,7 +208,7 @@ class Site:
     def finish_again(self, summary: Summary) -> Summary:
         """Completes the wait of a finished site if it was cut short; otherwise it stays offline."""
         self._record_result()
-        if _UNCONFIRMED in summary or self.refusal is not None:
+        if _UNCONFIRMED in summary or self.recording.refusal(self._of_result) is not None:
             return summary
         if (result := self._read_result(summary)) is None:
             return summary
@@ -203,14 +218,14 @@ class Site:
 
     def serve(self, summary: Summary | None) -> list[str]:
         """Offers the result of a finished site; returns the neighbours that are known to have one."""
-        path = self._directory.path
+        path = self.directory.path
         if summary is None or self._record is None:
             raise ValueError(
                 f"{path} holds no finished run, so there is no result to serve. Pass the "
                 "--workdir of a finished run, or remove --serve to continue training."
             )
-        if self.refusal is not None:
-            raise ValueError(self.refusal)
+        if (refusal := self.recording.refusal(self._of_result)) is not None:
+            raise refusal.at_this_site()
         if (result := self._read_result(summary)) is None:
             raise ValueError(
                 f"The last checkpoint of {path} has no consensus model. "
@@ -247,7 +262,7 @@ class Site:
             raise
         finally:
             if process.departure is not None and process.departure.is_final:
-                stored_failure.write(self._directory, process.departure)
+                stored_failure.write(self.directory, process.departure)
 
     def _id_of(self, roster: Entries) -> str:
         steps = self.node.process.settings.get("steps") if self._call else None
@@ -261,7 +276,8 @@ class Site:
     def _record_result(self, absent: Collection[str] = ()) -> None:
         if (call := self._call) is not None:
             steps = self.node.process.settings["steps"]
-            call.record_result(functools.partial(_offer_result, self._reopen, call, steps), absent)
+            reopen = functools.partial(self._reopen, disclosure=self.disclosure)
+            call.record_result(functools.partial(_offer_result, reopen, call, steps), absent)
 
     def _offer_through(self, node: Node, neighbor: str, summary: Summary) -> None:
         """Like `serve`, for one neighbour, while `node` is open for a later call."""
@@ -274,9 +290,22 @@ class Site:
             self._log.write(f"Offering the result to {neighbor}, which has missed the end.")
             ending.stay(history.OFFER_SECONDS)
 
-    def check_floor(self, fields: Mapping[int, Any], batch_size: int) -> None:
-        """Applies `contributions.check` with this site's options."""
-        contributions.check(fields, self.connection, batch_size, self._safeguards.is_private)
+    def _set_disclosure(self, disclosure: Disclosure) -> None:
+        self.disclosure = disclosure
+        open_gate(self.node, self.connection, disclosure)
+
+    @property
+    def _of_result(self) -> Disclosure:
+        """Handing over a finished run's result spends no further privacy."""
+        return self.disclosure._replace(spending=None)
+
+    def _record_beginning(self) -> None:
+        """Completes the ledger's entry before the first message, and states a private run's total."""
+        self.recording.begin(self._roster.run_id or "", self.disclosure)
+        if self.disclosure.is_private:
+            balance = self.recording.balance_after(self.disclosure)
+            self._log.note(f"{balance.describe()} The ledger is {self.connection.ledger}.")
+            self.recording.summary["privacy_total"] = balance.to_json()
 
     def _wait_for_start(self, prepare: Callable[[Entries], Task]) -> Task:
         own, roster, note = self._own, self._roster, self._log.note
@@ -288,13 +317,12 @@ class Site:
             with self._announcing_errors():
                 task = prepare(entries)
                 if not roster.agreed and any(entry.get("balances") for entry in entries):
-                    speed = balancing.measure(task, self.connection)
+                    speed = balancing.measure(task)
                     own.entry = own.entry | {"speed": speed._asdict()}
                     start.replace_entry(own.entry)
             with failures.refusing():
                 self._check_min_sites(task)
-            check = functools.partial(self.check_floor, batch_size=task.batch_size)
-            if start.wait_until_ready(entries, task.shared, task.contribution(0)._asdict(), check):
+            if start.wait_until_ready(entries, task.shared):
                 break
             note("A site has returned with other data or options. Preparing the run again.")
         own.check_joined(roster.agreed)
@@ -340,11 +368,11 @@ class Site:
     def _ending(
         self, result: Result, stop: Callable[[], int], note: Callable[[str], None]
     ) -> Ending:
-        return Ending(self.node.process, result, stop, note, self._safeguards.of_results)
+        return Ending(self.node.process, result, stop, note, self.disclosure.of_results)
 
     def _read_result(self, summary: Summary) -> Result | None:
         """The result is None if the last checkpoint has no consensus model."""
-        saved = SiteCheckpoints(self._directory.checkpoints)
+        saved = SiteCheckpoints(self.directory.checkpoints)
         return read_result(saved, saved.choose(summary["steps"]))
 
     @contextlib.contextmanager
@@ -355,7 +383,7 @@ class Site:
         self._start_after_end(summary)
         with signals.stop_signals() as stop:
             ending = self._ending(result, stop, self._log.note)
-            with self.node:
+            with self.recording.open(self._of_result), self.node:
                 yield ending
 
     def _start_after_end(self, summary: Summary) -> None:
@@ -370,8 +398,8 @@ class Site:
     def _record_unconfirmed(self, summary: Summary, names: Sequence[str]) -> Summary:
         summary = summary | {_UNCONFIRMED: list(names)}
         self._log.write(absences.describe(summary))
-        with writing_to(self._directory.path):
-            self._directory.write_json("summary.json", summary)
+        with writing_to(self.directory.path):
+            self.directory.write_json("summary.json", summary)
         return summary
 
     def _log_start(self) -> None:
@@ -412,9 +440,7 @@ def make_node(
     names = connection.names
     settings = {**settings, "the list of sites": names, "agents": list(connection.agents)}
     settings["secure_sums"] = connection.secure_sums
-    links = {
-        neighbor: Link(names[neighbor], connection.trusts_peers) for neighbor in sorted(graph[site])
-    }
+    links = {neighbor: Link(names[neighbor]) for neighbor in sorted(graph[site])}
     # A neighbour with a problem reconnects every second, so each warning is shown only once.
     warn = functools.lru_cache(maxsize=64)(log.note)
     is_valid_entry = functools.partial(run_identity.is_valid_entry, is_valid_facts=is_valid_facts)
@@ -431,6 +457,12 @@ def make_node(
     )
     process.limit_bytes = checkpoints.memory_for_logs() // max(1, len(links))
     return Node(entries, site, connection.key, process, connection.listen, connection.proxy)
+
+
+def open_gate(node: Node, connection: Connection, disclosure: Disclosure) -> None:
+    """Admits exact messages only if the site has consented, and its ledger says that it sends some."""
+    for link in node.process.links.values():
+        link.is_trusted = connection.trusts_peers and bool(disclosure.exact)
 
 
 def _keep_common_checkpoints(saved: SiteCheckpoints, roster: Entries) -> None:

@@ -60,7 +60,7 @@ def _masked_mean(
 
     own = {site: mean.checksums.tolist() for site, mean in means.items()}
     by_array = zip(
-        *exchange.all_gather(name, own, is_valid, exchange.of_models).values(), strict=True
+        *exchange.all_gather(name, own, is_valid, exchange.of_steps).values(), strict=True
     )
     differing = [k for k, checksums in enumerate(by_array) if len(set(map(str, checksums))) > 1]
     if not differing:
@@ -68,7 +68,7 @@ def _masked_mean(
     precise = {
         site: [arrays[k].astype(np.float64) for k in differing] for site, arrays in values.items()
     }
-    total = functools.partial(total_of_members, exchange, name)
+    total = functools.partial(total_of_members, exchange, name, protection=exchange.of_steps)
     for k, mean in zip(differing, mean_over_agents(precise, total), strict=True):
         result[k] = _cast(mean, result[k].dtype)
     return result

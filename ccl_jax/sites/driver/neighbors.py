@@ -456,7 +456,7 @@ class Neighbors(Exchange):
 
     def _offer_model(self, link: Link, step: int, model: list[np.ndarray]) -> None:
         format = Arrays(tuple(map(Spec.of, model)))
-        link.rejoin(make_message(Key(step, REJOIN), _MODEL, format, model, self.of_models))
+        link.rejoin(make_message(Key(step, REJOIN), _MODEL, format, model, self.of_steps))
 
     def _is_far_ahead(self, link: Link, step: int) -> bool:
         """Whether the neighbour has offered a step that this site cannot reach by catching up."""
@@ -494,4 +494,4 @@ def make_message(
     key: Key, name: str, format: Format, value: Any, protection: Protection
 ) -> Message:
     """Encodes a value as the message with this key and name."""
-    return Message(key, Label.of(name, format.layout), format.encode(value), protection)
+    return Message(key, Label.of(name, format.layout), format.encode(value), protection, name)

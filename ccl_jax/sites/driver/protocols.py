@@ -245,8 +245,6 @@ class GroupProtocol(LinkProtocol):
         own_step = last_exchange if position.has_state else START
         checksum = replicas.checksum(position.state)
         offers = group.form(own_step, checksum, released.last, self._task.is_private)
-        if group.is_secure:
-            group.check_floor(self._task.contribution(self.epoch_offset), self._task.batch_size)
         if not released.is_known or (self._is_restarted and not position.has_state):
             # The earlier process was at most one exchange ahead of the sites in its group.
             others = max(max(offer.released, offer.step) for offer in offers.values())

@@ -3,31 +3,19 @@
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ccl_jax.devices import hosts
 from ccl_jax.runs.storage.directory import replacing
-from ccl_jax.sites._transport import comparison, diagnosis
+from ccl_jax.sites._transport import comparison, diagnosis, failures, frames
+from ccl_jax.sites._transport.session import REFUSAL
 from ccl_jax.sites.driver import start
-from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.life import Site
+from ccl_jax.sites.driver.recording import Recording
 from ccl_jax.sites.driver.run_identity import Entries, OwnData
 from ccl_jax.sites.driver.site_log import SiteLog
-
-
-class Prepared(NamedTuple):
-    """A run that was built for the sizes of all sites.
-
-    Attributes:
-      shared: The settings that were chosen for it, which a neighbour may pass as flags.
-      contributions: The examples that each site adds to a total.
-      batch_size: The length of a whole batch.
-    """
-
-    shared: Mapping[str, Any]
-    contributions: Sequence[Contribution]
-    batch_size: int
 
 
 class Findings(NamedTuple):
@@ -37,21 +25,27 @@ class Findings(NamedTuple):
       problems: For this site and each neighbour, by name, a problem or None.
       facts: The facts about the data of the sites, by name, as far as they have arrived. The run was
         built only if all have.
+      refusal: The reason why this site or a neighbour would refuse the run, if there is one.
     """
 
     problems: dict[str, str | None]
     facts: dict[str, Any]
+    refusal: str | None = None
 
 
 def check(
     site: Site,
     own: OwnData | None,
-    prepare: Callable[[Entries], Prepared],
+    prepare: Callable[[Entries], Mapping[str, Any]],
     all_have_data: bool = False,
 ) -> Findings:
-    """Tests the links, and prepares the run if this site has data and all sites are known.
+    """Prints the run's messages, and tests the links. If all sites are known, it prepares the run.
 
-    If `all_have_data`, the site also waits for the facts of those that are not its neighbours.
+    Args:
+      site: The site, which only tells its neighbours so if it would refuse the run.
+      own: The record of its data, or None to test only the links.
+      prepare: Builds the run, and returns the chosen settings, which a neighbour may pass as flags.
+      all_have_data: Whether to also wait for the facts of the sites that are not neighbours.
 
     Raises:
       ValueError: For a problem that does not concern one link.
@@ -59,16 +53,29 @@ def check(
     connection, process = site.connection, site.node.process
     for warning in connection.certificate_warnings():
         SiteLog(None).note(warning)
-    if site.refusal is not None:
-        raise ValueError(site.refusal)
+    hosts.tell(site.disclosure.describe(connection.others))
     roster, process.is_check = process.roster, True
+    if (refusal := site.recording.refusal(site.disclosure)) is not None:
+        process.depart(failures.of_refusal(process.name, str(refusal)))
+        with site.node:
+            problems = diagnosis.check(site.node, connection.patience_seconds)
+        return Findings(problems, {}, str(refusal.at_this_site()))
+
     is_new = not roster.agreed
     if own is not None and is_new:
         roster.publish(connection.site, start.first_status(site.node, own.entry))
-    with site.node:
+    recording = Recording(connection, site.directory.path)
+    recording.watch(site.node)
+    sent = site.disclosure._replace(subject="check")
+    if own is None and is_new:
+        sent = sent._replace(contents=[])
+    with recording.open(sent), site.node:
         problems = diagnosis.check(site.node, connection.patience_seconds)
-        if all_have_data and not any(problems.values()):
+        refusals = [x[REFUSAL] for x in process.peer_settings.values() if REFUSAL in x]
+        if all_have_data and not refusals and not any(problems.values()):
             _wait_for_all(site)
+    if refusals:
+        return Findings(problems, {}, frames.printable(str(refusals[0]), 4000))
     if own is None or any(problems.values()):
         return Findings(problems, {})
 
@@ -83,15 +90,15 @@ def check(
     if len(entries) < len(connection.entries):
         return Findings(problems, facts)
 
-    run = prepare([entries[number] for number in sorted(entries)])
+    try:
+        chosen = prepare([entries[number] for number in sorted(entries)])
+    except failures.Refusal as error:
+        return Findings(problems, facts, str(error.at_this_site()))
     for name, settings in process.peer_settings.items():
         if name in problems:
-            problems[name] = comparison.describe_difference(
-                process.name, run.shared, name, settings
-            )
-    if not any(problems.values()):
-        fields = {number: x._asdict() for number, x in enumerate(run.contributions)}
-        site.check_floor(fields, run.batch_size)
+            problems[name] = comparison.describe_difference(process.name, chosen, name, settings)
+    balance = site.recording.balance_after(site.disclosure)
+    hosts.tell(f"After this run, the ledger {connection.ledger} would say: {balance.describe()}")
     return Findings(problems, facts)
 
 

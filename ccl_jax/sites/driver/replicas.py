@@ -187,7 +187,7 @@ class Verifier:
         here, tree = self._group.here, self._group.tree
         outgoing = dict.fromkeys(tree.up(here), (_CHECKSUM, own))
         incoming = dict.fromkeys(tree.down(here), _CHECKSUM)
-        received = self._group.swap("checksum", outgoing, incoming, self._group.of_models)
+        received = self._group.swap("checksum", outgoing, incoming, self._group.of_steps)
         return [child for (_, child), theirs in received.items() if theirs != own]
 
     def _arrays_to_send(self, state: TrainState) -> list[np.ndarray]:
@@ -221,7 +221,7 @@ def pass_down(
         is_receiver = edge[1] in receivers or (forwards and received is not None)
         return (received or own) if is_receiver else None
 
-    for _, arrays in Sweeps(exchange, name, tree, True, exchange.of_models).down(format, message):
+    for _, arrays in Sweeps(exchange, name, tree, True, exchange.of_steps).down(format, message):
         received = arrays
     return received
 

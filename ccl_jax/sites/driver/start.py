@@ -76,25 +76,15 @@ class Start:
         """Changes this site's entry, but not its facts, before `wait_until_ready`."""
         self._status = self._status._replace(entry=entry)
 
-    def wait_until_ready(
-        self,
-        entries: Entries,
-        values: dict[str, Any],
-        contribution: dict[str, Any] | None = None,
-        check: Callable[[dict[int, Any]], None] = lambda contributions: None,
-    ) -> bool:
+    def wait_until_ready(self, entries: Entries, values: dict[str, Any]) -> bool:
         """Waits until the run begins, and returns True; or False if the facts of a site have changed.
 
         Args:
           entries: The entries for which this site has compiled its step.
           values: The settings that it has derived from them, which must be equal at all sites.
-          contribution: The numbers of examples that it will add to masked totals.
-          check: Is called with the contributions of all sites, before this site confirms the run.
         """
         prepared_for = facts_checksum(entries)
-        self._status = self._status._replace(
-            prepared_for=prepared_for, values=values, contribution=contribution or {}
-        )
+        self._status = self._status._replace(prepared_for=prepared_for, values=values)
         self._connections = []
         self._neighbors.wait.begin()
         while not self._roster.agreed:
@@ -102,10 +92,8 @@ class Start:
             if len(present) == len(self._node.entries):
                 if facts_checksum([status.entry for status in present.values()]) != prepared_for:
                     return False
-                if self._are_ready(present):
-                    check({site: status.contribution for site, status in present.items()})
-                    if self._confirm(present):
-                        break
+                if self._are_ready(present) and self._confirm(present):
+                    break
             self._wait(present)
         return facts_checksum(self._roster.agreed) == prepared_for
 
@@ -198,4 +186,4 @@ class Start:
 
 def first_status(node: Node, entry: dict[str, Any]) -> Status:
     """Returns the status of a site that has just started."""
-    return Status(entry, node.process.instance, time.time_ns() // 1_000_000, [], "", {}, "", "", {})
+    return Status(entry, node.process.instance, time.time_ns() // 1_000_000, [], "", {}, "", "")

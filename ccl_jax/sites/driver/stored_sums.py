@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import frames
 
@@ -16,14 +17,16 @@ class StoredSum(NamedTuple):
       shared: The part that is identical at all sites, and that a neighbour can receive.
       digest: The plain digest of this site's values, which never leaves the site.
       is_confirmed: Whether no neighbour needs this site to wait for it any more.
+      is_exact: Whether this site needs its consent to send the sum.
     """
 
     shared: dict[str, Any]
     digest: str
     is_confirmed: bool
+    is_exact: bool
 
 
-_TYPES: dict[str, type] = dict(zip(StoredSum._fields, (dict, str, bool), strict=True))
+_TYPES: dict[str, type] = dict(zip(StoredSum._fields, (dict, str, bool, bool), strict=True))
 
 
 def path_of(directory: RunDirectory, label: str) -> Path:
@@ -39,8 +42,10 @@ def read(directory: RunDirectory, label: str) -> StoredSum | None:
     with contextlib.suppress(OSError, frames.Refused):
         content = frames.decode_json(path.read_bytes())
         checksum = content.pop("checksum", None) if isinstance(content, dict) else None
-        if frames.has_fields(content, _TYPES) and checksum == frames.checksum(content):
-            return StoredSum(**content)
+        if checksum == frames.checksum(content):
+            fields = formats.site_sum(content)
+            if frames.has_fields(fields, _TYPES):
+                return StoredSum(**fields)
     raise ValueError(
         f"{path} is damaged. Restore it, or delete it so that this site receives the sum from a "
         "neighbour that is training."
@@ -54,12 +59,12 @@ def write(directory: RunDirectory, label: str, stored: StoredSum) -> None:
     directory.write_text(path_of(directory, label).name, text + "\n")
 
 
-def texts(directory: RunDirectory) -> dict[str, str]:
+def texts(directory: RunDirectory, with_exact: bool) -> dict[str, str]:
     """Returns the shared part of every intact sum as JSON, by label."""
     found = {}
     for path in sorted(directory.path.glob("sum-*.json")):
         label = path.stem.removeprefix("sum-")
         with contextlib.suppress(ValueError):  # Only the call that needs this sum reports it.
-            if (stored := read(directory, label)) is not None:
+            if (stored := read(directory, label)) and (with_exact or not stored.is_exact):
                 found[label] = frames.encode_json(stored.shared).decode()
     return found

@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 
 from ccl_jax.sites.driver.bottleneck import Remedies
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
-from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.state import TrainState
@@ -99,10 +98,6 @@ class Task(abc.ABC):
 
         Without privacy, they depend only on these numbers.
         """
-
-    @abc.abstractmethod
-    def contribution(self, epoch_offset: int) -> Contribution:
-        """Returns the numbers of examples that this site adds to a total; see `items`."""
 
     @abc.abstractmethod
     def after_step(

@@ -37,6 +37,7 @@ from ccl_jax.sites.driver.neighbors import START, MissedEnd, Neighbors, Rejoinin
 from ccl_jax.sites.driver.position import Position
 from ccl_jax.sites.driver.private_steps import ReleasedSteps
 from ccl_jax.sites.driver.protocols import GroupProtocol, LinkProtocol
+from ccl_jax.sites.driver.recording import Recording
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step.site_step import is_donated
 from ccl_jax.sites.driver.stopping import Stopping
@@ -68,13 +69,20 @@ class Driver:
       log: The site's log.
       run_id: The identifier of the run.
       is_restarted: Whether an earlier process of this site has taken part in the run.
+      recording: The run's entry in the ledger.
     """
 
     def __init__(
-        self, task: Task, neighbors: Neighbors, log: SiteLog, run_id: str | None, is_restarted: bool
+        self,
+        task: Task,
+        neighbors: Neighbors,
+        log: SiteLog,
+        run_id: str | None,
+        is_restarted: bool,
+        recording: Recording,
     ) -> None:
         self._task, self._neighbors, self._log = task, neighbors, log
-        self._run_id, self._is_restarted = run_id, is_restarted
+        self._run_id, self._is_restarted, self._recording = run_id, is_restarted, recording
         (self._site,) = neighbors.here
         self._notes = Notes()
         roster = neighbors.process.roster.agreed
@@ -84,8 +92,6 @@ class Driver:
             is_balanced=any("speed" in entry for entry in roster),
             followers=[task.names[x] for x in balancing.plan(roster, neighbors.graph).sources],
         )
-        if isinstance(neighbors, Group):
-            remedies = remedies._replace(keeps_floor=neighbors.keeps_floor)
         show = log.note if task.shows_progress else log.write
         self._times = step_times.StepTimes(task, neighbors.process, remedies, show)
         self._has_tried_start = is_restarted
@@ -122,6 +128,7 @@ class Driver:
             **self._times.summary(),
         }
         self._log.write(step_times.describe(entries))
+        entries |= self._recording.summary
         return Outcome(position.state, position.progress, self._notes.report | entries)
 
     def _make_protocol(self) -> LinkProtocol:
@@ -174,7 +181,9 @@ class Driver:
         self._times.lap("reading")
         self._neighbors.begin_step(position.step)
         is_new = self._released.release(position.step)
-        if task.is_private and not is_new:
+        if task.is_private and is_new:
+            self._recording.private_steps += 1
+        elif task.is_private:
             item = privacy.without_data(item)
         state, metrics = self._protocol.take_step(item)
         jax.block_until_ready(state.params)

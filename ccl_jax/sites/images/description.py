@@ -43,7 +43,7 @@ from ccl_jax.sites.driver.step.secure_sums import (
     total_of_all_sites,
     with_shared_noise,
 )
-from ccl_jax.sites.images import disclosure, initial_classifier, site_classes, site_images
+from ccl_jax.sites.images import disclosure, site_classes, site_images
 from ccl_jax.sites.images.scoring import Evaluator
 from ccl_jax.training import evaluation, ridge, secure_sums
 
@@ -89,7 +89,6 @@ class Sites(DataLocation):
       repeats_start: Whether an earlier process of a real site may have sent its private sums already.
       batch_sizes: The values of --site_batch_size, by the number of a site in this process.
       min_sites: The value of --min_sites, for which the default batch size allows.
-      is_masked: Whether the sites use secure sums.
     """
 
     all: tuple[Site, ...]
@@ -101,7 +100,6 @@ class Sites(DataLocation):
     repeats_start: bool = False
     batch_sizes: Mapping[int, int] = dataclasses.field(default_factory=dict, hash=False)
     min_sites: int | None = None
-    is_masked: bool = False
 
     shares_models: ClassVar[bool] = False
 
@@ -129,7 +127,7 @@ class Sites(DataLocation):
         self, features: np.ndarray, labels: np.ndarray, num_classes: int
     ) -> tuple[np.ndarray, np.ndarray]:
         """Each site computes sums over its own samples, and only their totals are shared."""
-        if (exchange := self.exchange) is None and not self.is_masked:
+        if (exchange := self.exchange) is None:
             return super().fit_classifier(features, labels, num_classes)
         images = np.array([self.all[site].images for site in self.here])
         views = len(labels) // images.sum()
@@ -137,22 +135,10 @@ class Sites(DataLocation):
         shards = list(zip(np.split(features, ends), np.split(labels, ends), strict=True))
 
         def total(parts: Sequence[np.ndarray]) -> np.ndarray:
-            if exchange is None:
-                return np.sum(parts, axis=0)
             by_site = {site: [part] for site, part in zip(self.here, parts, strict=True)}
             return total_of_all_sites(exchange, "initial classifier", by_site)[0]
 
-        if not self.is_masked:
-            return ridge.fit_shards(shards, num_classes, total)
-        counts = [np.bincount(own, minlength=num_classes) // views for _, own in shards]
-        trusts_peers = exchange is not None and exchange.trusts_peers
-        chosen = initial_classifier.choose_classes(counts, total, trusts_peers)
-        if exchange is not None and not chosen.all():
-            hosts.note(
-                f"note: The initial classifier leaves out {np.sum(~chosen)} of {num_classes} classes, "
-                "because their sums could reveal a site's images. Training uses all images."
-            )
-        return initial_classifier.fit(shards, chosen, total)
+        return ridge.fit_shards(shards, num_classes, total)
 
     @property
     def total_noise(self) -> float:
@@ -182,7 +168,7 @@ class Sites(DataLocation):
             return total_of_all_sites(self.exchange, "feature mean", by_site, Protection.PRIVATE)
         self.exchange.require_all_sites()
         groups = [with_shared_noise([0], std, len(self.all)), Group([1, 2])]
-        return SecureSums(self.exchange).total("feature mean", by_site, groups)
+        return SecureSums(self.exchange, Protection.PRIVATE).total("feature mean", by_site, groups)
 
     def make_evaluator(
         self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
@@ -207,9 +193,9 @@ class Sites(DataLocation):
         """Sites keep their models, so the result is empty."""
         return {}
 
-    def describe_exchange(self, config: Config, network: Network, start_bytes: int) -> str:
+    def describe_exchange(self, config: Config, network: Network) -> str:
         """Lists everything that a site sends."""
-        return disclosure.describe_exchange(config, network, start_bytes)
+        return disclosure.describe_exchange(config, network)
 
 
 def sites_of(run: Run) -> Sites:
@@ -312,7 +298,7 @@ def from_facts(
     patients = None
     if any("patients" in own for own in facts):  # Elsewhere, each image counts as a patient.
         patients = np.array([own.get("patients", own["images"]) for own in facts])
-    known = Sites(every, tuple(here), patients=patients, is_masked=config.secure_sums)
+    known = Sites(every, tuple(here), patients=patients)
     if len(known.class_names) < 2:
         raise ValueError(
             f"All images belong to the class {known.class_names[0]!r}. A classifier needs at least two "
@@ -402,14 +388,14 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
 def choose_batch_size(
     config: Config, held: partition.Partition, sites: Sites
 ) -> tuple[int, list[str]]:
-    """Like `run_data.choose_batch_size`, but the default also satisfies the `floor` of masked totals."""
+    """Like `run_data.choose_batch_size`, but with a larger default for masked sums."""
     usual, notes = run_data.choose_batch_size(config.batch_size, held)
     if config.batch_size and config.algorithm == tree_all_reduce.NAME:
-        return usual, []  # The note suggests a smaller size, which the floor may exclude.
+        return usual, []  # The note suggests a smaller size, which hides the examples less well.
     if not config.secure_sums or config.dp_epsilon is not None:
         return usual, notes
-    size, of_floor = defaults.with_floor(usual, sites.shard_sizes(held), sites.min_sites)
-    return size, of_floor or notes
+    size, of_masks = defaults.masked_batch_size(usual, sites.shard_sizes(held), sites.min_sites)
+    return size, of_masks or notes
 
 
 def check_site_batch_size(config: Config, size: int) -> None:

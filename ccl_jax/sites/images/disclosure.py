@@ -1,8 +1,14 @@
 """The information that a site discloses to the other sites, given the settings of a run."""
 
+from ccl_jax import privacy
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.preparation import first_classifier, run_data
+from ccl_jax.sites import defaults
+from ccl_jax.sites.driver import consent, disclosure
+from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.driver.disclosure import Content, Disclosure
 
 
 def keeps_scores(config: Config) -> bool:
@@ -22,32 +28,49 @@ def sums_class_counts(config: Config) -> bool:
     )
 
 
-def describe_exchange(config: Config, network: Network, start_bytes: int) -> str:
+def of_run(config: Config, connection: Connection) -> Disclosure:
+    """Returns the messages of a real site's run; `agents` counts those of all sites."""
+    steps = defaults.disclosure_of_steps(config, connection)
+    flags = [consent.PRIVATE_FLAG] * (config.dp_epsilon is None)
+    flags += [consent.CLASSES_FLAG] * (config.class_names is None)
+    flags += ["--nodp_share_scores"] * config.dp_share_scores
+    return steps._replace(
+        contents=[*steps.contents, *_besides_steps(config)], remedy=consent.remedy_of(flags)
+    )
+
+
+def with_guarantee(planned: Disclosure, data: run_data.Data) -> Disclosure:
+    """Completes the result of `of_run`, once the run is built for all sites."""
+    if data.privacy is None or data.guarantee is None:
+        return planned
+    spending = privacy.Spending(data.privacy, data.guarantee.unit, data.copies)
+    return planned.with_guarantee(data.guarantee, spending)
+
+
+def describe_exchange(config: Config, network: Network) -> str:
     """Lists everything that a site sends; the step must have been traced."""
     sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
     text = f"In each exchange, every neighbour receives: {', '.join(sizes) or 'nothing'}."
     if config.secure_sums:
         text += " All sums are masked, so the other sites learn only their totals."
-    if sends_class_counts(config):
-        text += " All sites receive each site's number of images per class, for the class weights."
-    elif config.class_weights == BALANCED:
-        numbers = "noisy numbers" if config.dp_epsilon else "numbers"
-        text += f" For the class weights, the sites add up their {numbers} of images per class."
+    if names := [content.name for content in _besides_steps(config)]:
+        text += f" The sites also send: {'; '.join(names)}."
+    text += " At the end, all sites receive the mean of all models."
+    return text + " Test scores stay at each site." * keeps_scores(config)
+
+
+def _besides_steps(config: Config) -> list[Content]:
+    contents, is_masked = [], config.secure_sums
+    if config.class_names is None:
+        contents.append(disclosure.CLASS_NAMES._replace(is_early=True))
+    if config.class_weights == BALANCED:
+        counts = disclosure.of_class_counts(is_masked, is_private=config.dp_epsilon is not None)
+        contents.append(counts._replace(is_early=sends_class_counts(config)))
     if config.dp_centring:
-        text += " To centre the features, each site shares a noisy sum of its features."
-    elif start_bytes:
-        text += (
-            " To initialize the classifier, the sites add up their feature sums and image counts per "
-            "class, and the covariance matrices of their features."
-        )
-    if keeps_scores(config):
-        text += (
-            " At the end, all sites receive the mean of all models. Test scores stay at each site."
-        )
-    else:
-        text += " At the end, all sites receive the test scores and the mean of all models."
-        if config.dp_epsilon is not None:
-            text += " The privacy guarantee does not cover the test images and their scores."
-    if config.dp_epsilon is not None and config.class_names is None:
-        text += " All sites learn which classes each site has, unless all pass --class_names."
-    return text
+        contents.append(Content("noisy sums of features", is_masked))
+    elif first_classifier.may_be_fitted(config):
+        name = "sums of features for the initial classifier"
+        contents.append(Content(name, is_masked, "the features of single images"))
+    if not keeps_scores(config):
+        contents.append(Content("test scores", risk="the scores of single test images"))
+    return contents

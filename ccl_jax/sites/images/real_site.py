@@ -11,9 +11,8 @@ from ccl_jax._core.settings import AUTO
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import MAY_DIFFER, Config
-from ccl_jax.runs.preparation import Run, stored_data
+from ccl_jax.runs.preparation import Run, run_data, stored_data
 from ccl_jax.runs.storage.directory import RunDirectory, plain
-from ccl_jax.sites import defaults
 from ccl_jax.sites._transport import failures, frames
 from ccl_jax.sites.driver import recovery, rehearsal, run_identity
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
@@ -84,7 +83,9 @@ class _LocalSite:
 
     def prepare(self, entries: Entries) -> ImageTask:
         """Compiles the step for the sites with these entries of the roster."""
-        return ImageTask(self.resumed or self._build(entries), self.site.neighbors)
+        run = self.resumed or self._build(entries)
+        self.site.declare(disclosure.with_guarantee(self.site.disclosure, run.data))
+        return ImageTask(run, self.site.neighbors)
 
     def _build(self, entries: Entries) -> Run:
         connection, config = self._connection, self._config
@@ -138,9 +139,8 @@ def check(
 ) -> rehearsal.Findings:
     """Makes the local checks, and rehearses the start. Without a dataset, it only tests the links."""
 
-    def prepare(entries: Entries) -> rehearsal.Prepared:
-        task = local.prepare(entries)
-        return rehearsal.Prepared(task.shared, task.contributions(), task.batch_size)
+    def prepare(entries: Entries) -> dict[str, Any]:
+        return local.prepare(entries).shared
 
     if dataset is None:
         preflight.check(config, None, connection)
@@ -175,8 +175,9 @@ def _make_site(
     topology = preparation.make_topology(config.replace(agents=len(site_of_agent)))
     config = preparation.with_gossip_defaults(config, topology)  # A resumed site has stored them.
     method = algorithms.get(config.algorithm)
-    safeguards = defaults.safeguards(config.replace(agents=len(site_of_agent)), connection)
-    own_scores = None if disclosure.keeps_scores(config) else "--dp_share_scores"
+    planned = disclosure.of_run(config.replace(agents=len(site_of_agent)), connection)
+    if record is not None and planned.is_private:
+        planned = planned.with_guarantee(run_data.guarantee_of_model(config.workdir or ""), None)
     return Site(
         connection,
         RunDirectory(config.workdir or ""),
@@ -186,7 +187,7 @@ def _make_site(
         record=record,
         is_valid_facts=description.is_valid_facts,
         has_common_state=recovery.has_common_state(method, config.local_steps),
-        safeguards=safeguards._replace(own_scores=own_scores),
+        disclosure=planned,
     )
 
 

@@ -98,7 +98,7 @@ class Evaluator:
         distances = {site: result["distance"] for site, result in results.items()}
         if self._keeps_scores:  # A distance depends only on the models, which are protected.
             name = "distance to consensus"
-            distances = exchange.all_gather(name, distances, _is_number, exchange.of_models)
+            distances = exchange.all_gather(name, distances, _is_number, exchange.of_steps)
         return results, distances
 
     def own_scores(self, params: PyTree, model_state: PyTree) -> dict[int, Scores]:

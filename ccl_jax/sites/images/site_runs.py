@@ -14,7 +14,7 @@ from typing import Any
 from ccl_jax import algorithms, privacy
 from ccl_jax._core.settings import AUTO
 from ccl_jax.algorithms import tree_all_reduce
-from ccl_jax.data import feeds, floor
+from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import finetuning, pretrained
@@ -204,15 +204,6 @@ def _private_steps(config: Config, data: run_data.Data) -> int:
     signal = int(sizes.max()) * len(sizes) / math.sqrt(noise) / one_step.noise_multiplier
     steps = round(_PRIVATE_STEPS_PER_SIGNAL * signal)
     return min(max(steps, _FEWEST_PRIVATE_STEPS), own_images.STEPS)
-
-
-def needs_consent(run: preparation.Run) -> bool:
-    """Whether real sites would refuse this run without --trust_peers."""
-    config, sites = run.config, description.sites_of(run)
-    if config.dp_epsilon is not None:
-        return config.dp_share_scores
-    counts = floor.fewest_per_step(sites.shard_sizes(run.data.partition), config.batch_size)
-    return not (config.secure_sums and floor.holds(counts))
 
 
 def build(

@@ -16,7 +16,6 @@ import numpy as np
 
 from ccl_jax import algorithms, privacy, training, trees
 from ccl_jax._core.batch import Batch
-from ccl_jax.data import floor
 from ccl_jax.devices import hosts
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.network import OutlineNetwork
@@ -29,7 +28,6 @@ from ccl_jax.runs.reporting import console
 from ccl_jax.runs.summary import Trained
 from ccl_jax.sites.driver import bottleneck, fingerprints, recovery, replicas
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
-from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.task import PyTree, Summary, Task, Train
 from ccl_jax.sites.images import balanced_weights, scoring, smaller_batches
@@ -175,18 +173,6 @@ class ImageTask(Training, Task):
         for epoch in range(done + 1, self.run.config.epochs + 1):
             yield from self.feed.epoch(epoch + epoch_offset, position)
             position = 0
-
-    def contribution(self, epoch_offset: int) -> Contribution:
-        return self.contributions()[self._site]
-
-    def contributions(self) -> list[Contribution]:
-        """Returns those of all sites, assuming that no other site has a smaller batch size."""
-        shards = self.sites.shard_sizes(self.run.data.partition)
-        fewest = floor.fewest_per_step(shards, self.run.config.batch_size)
-        most = self.site_batch_size * len(shards[self._site])
-        fewest[self._site] = min(fewest[self._site], most)
-        pairs = zip(shards, fewest, strict=True)
-        return [Contribution(sizes, count, self.feed.steps == 1) for sizes, count in pairs]
 
     def after_step(
         self, state: TrainState, metrics: StepMetrics, progress: Progress, seconds: float

@@ -6,22 +6,18 @@ from typing import Any
 import numpy as np
 
 from ccl_jax import tasks
-from ccl_jax.data import floor
 from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import task_data
 from ccl_jax.runs.storage.directory import RunDirectory, plain
-from ccl_jax.runs.trainer import TaskFitter
-from ccl_jax.sites import defaults
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.driver import fingerprints, rehearsal, run_identity
 from ccl_jax.sites.driver.connection import Connection
-from ccl_jax.sites.driver.contributions import Contribution
 from ccl_jax.sites.driver.life import Site
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step.routing import graph_of_sites
-from ccl_jax.sites.tasks import _setup
+from ccl_jax.sites.tasks import _disclosure, _setup
 from ccl_jax.sites.tasks._setup import Numbers
 
 _FACT_TYPES = {"agents": int, "examples": int, "validation": int, "table": dict}
@@ -33,9 +29,9 @@ def check(
     """Rehearses the start of `train`. Nothing is summed, so the task's sums cover only this site."""
     config = _setup.with_defaults(config, given, len(connection.entries))
     config, connection = _setup.with_stopping(config, connection)
-    directory, safeguards = (
+    directory, messages = (
         RunDirectory(config.workdir or ""),
-        defaults.safeguards(config, connection),
+        _disclosure.Messages(config, connection),
     )
     rehearsal.check_disk(directory.path, needed_bytes=0)
     place = _setup.site_of(config, connection)._replace(is_check=True)
@@ -48,9 +44,9 @@ def check(
         "table": dataset.report or {},
     }
 
-    def prepare(entries: run_identity.Entries) -> rehearsal.Prepared:
+    def prepare(entries: run_identity.Entries) -> dict[str, Any]:
         known = dict(zip(connection.names, (entry["facts"] for entry in entries), strict=True))
-        _tell_columns(dataset, known, connection)
+        _tell_columns(dataset, known)
         sizes = np.array([x["examples"] for x in known.values()])
         held_out = [x["validation"] for x in known.values()]
 
@@ -65,15 +61,8 @@ def check(
         fitter = _setup.build(
             task_data.with_choices(config, joint, given), given, joint, connection, count
         )
-        pairs = zip(_contributions(fitter, sizes, connection), held_out, strict=True)
-        contributions = [x._replace(validation=size) for x, size in pairs]
-        if fitter.run.privacy is None and safeguards.is_masked:
-            hidden = sum(floor.others([x.per_step for x in contributions]))
-            hosts.tell(
-                f"Each masked total would hold at least {hidden:,} examples of other sites; the floor "
-                f"is {floor.FEWEST_OTHER_EXAMPLES}."
-            )
-        return rehearsal.Prepared({}, contributions, fitter.run.data.padded_batch_size)
+        site.declare(messages.with_guarantee(site.disclosure, fitter.run.data))
+        return {}
 
     settings: dict[str, Any] = {"program": "the check of a task", **fingerprints.versions()}
     settings["early_stopping"] = stopping and stopping.epochs
@@ -86,12 +75,12 @@ def check(
         record=None,
         is_valid_facts=_is_valid_facts,
         has_common_state=False,
-        safeguards=safeguards,
+        disclosure=messages.of_check(),
     )
     own = run_identity.OwnData("", facts, {}, connection)
     findings = rehearsal.check(site, own, prepare, all_have_data=True)
     if 0 < len(findings.facts) < len(connection.entries):
-        _tell_columns(dataset, findings.facts, connection)
+        _tell_columns(dataset, findings.facts)
     return findings
 
 
@@ -99,27 +88,10 @@ def _is_valid_facts(facts: Any) -> bool:
     return frames.has_fields(facts, _FACT_TYPES) and 0 < facts["examples"] < 2**31
 
 
-def _tell_columns(
-    dataset: tasks.TaskDataset, facts: Mapping[str, Any], connection: Connection
-) -> None:
+def _tell_columns(dataset: tasks.TaskDataset, facts: Mapping[str, Any]) -> None:
     if dataset.report is None or dataset.preprocessing is None:
         return
     from ccl_jax.tasks.tabular import preview  # Arrow starts threads when it is imported.
 
     reports = {name: facts[name]["table"] for name in sorted(facts)}
-    name = connection.names[connection.site]
-    hosts.tell(preview.describe(reports, name, dataset.preprocessing["label"]))
-
-
-def _contributions(
-    fitter: TaskFitter, sizes: np.ndarray, connection: Connection
-) -> list[Contribution]:
-    """Assumes that the loss ignores no example, and that no other site has a smaller batch size."""
-    if fitter.run.privacy is not None:  # Its steps have no floor.
-        return [Contribution([size], 0, False) for size in sizes.tolist()]
-    per_step = fitter.order.rows_and_mask(1)[1].sum(axis=-1).min(axis=0)
-    fewest = np.minimum(per_step, sizes).tolist()
-    if size := connection.site_batch_size:
-        fewest[connection.site] = min(fewest[connection.site], size)
-    rows = zip(sizes.tolist(), fewest, (per_step >= sizes).tolist(), strict=True)
-    return [Contribution([size], count, is_constant) for size, count, is_constant in rows]
+    hosts.tell(preview.describe(reports, dataset.preprocessing["label"]))

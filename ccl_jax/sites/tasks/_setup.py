@@ -37,11 +37,9 @@ _PATHS = ("topology", "latency_ms")
 _VALIDATION = 0.2
 
 
-def simulated(
-    config: Config, given: Collection[str], min_sites: int | None, trusts_peers: bool = False
-) -> tuple[Config, Any]:
+def simulated(config: Config, given: Collection[str], min_sites: int | None) -> tuple[Config, Any]:
     """Reads a task whose clients are the sites. Returns the settings that they would choose."""
-    dataset = sources.read_task(config, tasks.Site(trusts_peers=trusts_peers))
+    dataset = sources.read_task(config)
     config = task_data.with_choices(config, dataset, given)
     examples = task_data.select(config, dataset).train
     sizes = np.array(list(map(len, examples.by_client().values())))
@@ -53,7 +51,7 @@ def simulated(
         )
     chosen = with_defaults(config, given, len(sizes)).replace(resume=config.resume)
     chosen = task_data.with_batch_size(chosen, dataset, sizes)
-    return _with_floor(chosen, given, sizes, min_sites), dataset
+    return _with_masked_batch_size(chosen, given, sizes, min_sites), dataset
 
 
 def with_defaults(config: Config, given: Collection[str], sites: int) -> Config:
@@ -69,11 +67,6 @@ def with_defaults(config: Config, given: Collection[str], sites: int) -> Config:
     algorithm = Objects().make_algorithm(config)
     if config.dp_epsilon is not None:
         private_step.check_algorithm(algorithm)
-    elif config.schema is not None:
-        raise ValueError(
-            "Without differential privacy, the gradient of a category in the schema could reveal the "
-            "rows of one site. Add --dp_epsilon, or remove --schema."
-        )
     return _pinned(config)
 
 
@@ -117,9 +110,7 @@ def site_of(config: Config, connection: Connection) -> tasks.Site:
     """Describes this site for its task, without a means to sum over the others."""
     name = connection.names[connection.site]
     releases = protection.releases_of(config, is_simulated=False) if config.dp_epsilon else None
-    return tasks.Site(
-        name, connection.site, trusts_peers=connection.trusts_peers, releases=releases
-    )
+    return tasks.Site(name, connection.site, releases=releases)
 
 
 def read(config: Config, connection: Connection, site: tasks.Site) -> tasks.TaskDataset:
@@ -159,7 +150,7 @@ def build(
     ) -> task_data.DividedTask:
         numbers = count(config, dataset, num_classes)
         config = task_data.with_batch_size(config, dataset, numbers["examples"])
-        config = _with_floor(config, given, numbers["examples"], connection.min_sites)
+        config = _with_masked_batch_size(config, given, numbers["examples"], connection.min_sites)
         return _divide(config, dataset, connection.site, numbers)
 
     directory = RunDirectory(config.workdir or "")
@@ -167,13 +158,15 @@ def build(
     return TaskFitter(run.with_secret_noise())
 
 
-def _with_floor(
+def _with_masked_batch_size(
     config: Config, given: Collection[str], examples: np.ndarray, min_sites: int | None
 ) -> Config:
-    """Raises the default batch size if a masked total would otherwise hold too few examples."""
+    """Applies `defaults.masked_batch_size`, unless the user has chosen the size."""
     if "batch_size" in given or not config.secure_sums or config.dp_epsilon is not None:
         return config
-    size, notes = defaults.with_floor(config.batch_size, examples[:, None].tolist(), min_sites)
+    size, notes = defaults.masked_batch_size(
+        config.batch_size, examples[:, None].tolist(), min_sites
+    )
     for note in notes:
         hosts.note(f"note: {note}")
     return config.replace(batch_size=size)

@@ -1,47 +1,52 @@
 """Sums what the run of a task needs, and trains it with `train_at_site`."""
 
 import dataclasses
-import functools
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax
 import numpy as np
 
 from ccl_jax import tasks
-from ccl_jax.data import floor
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.dataset import IMAGE
 from ccl_jax.devices import environment, hosts
 from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import protection, provenance, task_data
+from ccl_jax.runs.preparation import protection, provenance, sources, task_data
 from ccl_jax.runs.storage import site_task_file
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.trainer import TaskFitter
-from ccl_jax.sites import defaults
 from ccl_jax.sites.arrays import (
     OrderedData,
     TaskValues,
     sum_over_sites,
     train_at_site,
 )
-from ccl_jax.sites.driver import consent, earlier_results, run_identity, stored_sums
+from ccl_jax.sites.driver import earlier_results, run_identity, stored_sums
 from ccl_jax.sites.driver.connection import Connection
-from ccl_jax.sites.tasks import _scores, _setup
+from ccl_jax.sites.driver.disclosure import Disclosure
+from ccl_jax.sites.driver.recording import Recording
+from ccl_jax.sites.tasks import _disclosure, _scores, _setup
 from ccl_jax.sites.tasks._setup import Numbers
 from ccl_jax.training.progress import Row
 
 PyTree = Any
 
 # The arguments of `train_at_site` that `sum_over_sites` has as well.
-_OF_SUMS = ("sites", "name", "key", "listen", "patience", "proxy", "trust_peers")
-
-_SIZES, _NUMBERS = "sizes", "numbers-of-examples"
-_TOO_FEW_FOR_CLASS_SIZES = (
-    "The sites have too few examples for --class_weights=balanced, whose totals could reveal the labels "
-    f"of one site. Pass the weights as --class_weights=CLASS:WEIGHT, or {consent.CONSENT}."
+_OF_SUMS = (
+    "sites",
+    "name",
+    "key",
+    "listen",
+    "patience",
+    "proxy",
+    "trust_peers",
+    "ledger",
+    "dp_total_epsilon",
 )
+
+_NUMBERS = "numbers-of-examples"
 
 
 def train(
@@ -70,36 +75,49 @@ def train(
     has_begun = (directory.path / run_identity.SITE_FILE).exists()
     if not has_begun:
         _forget_sums(directory)
-    total: Callable[..., PyTree] = functools.partial(
-        sum_over_sites,
-        topology=preparation.make_topology(config),
-        workdir=directory.path,
-        **{name: arguments[name] for name in _OF_SUMS if name in arguments},
-    )
-    risk = defaults.safeguards(config, connection).risk()
+    messages = _disclosure.Messages(config, connection)
+    recording = Recording(connection, directory.path)
+    place = {name: arguments[name] for name in _OF_SUMS if name in arguments}
+    place |= {"topology": preparation.make_topology(config), "workdir": directory.path}
 
-    def sum_of_task(values: PyTree, call: int) -> PyTree:
-        return total(TaskValues(values, risk), label=f"task-{call + 1}")
+    def total(
+        values: PyTree, label: str, sent: Disclosure, run: Disclosure = messages.planned
+    ) -> PyTree:
+        # A run that has begun has all its sums, and `train_at_site` refuses it if necessary.
+        refusal = None if has_begun else recording.refusal(run)
+        return sum_over_sites(TaskValues(values, sent, refusal), label=label, **place)
 
-    def noisy_total(values: PyTree, label: str) -> PyTree:
+    def exact_total(values: PyTree, call: int) -> PyTree:
+        return total(values, f"task-{call + 1}", messages.of_exact_sum())
+
+    def noisy_total(values: PyTree, label: str, unit: str) -> PyTree:
+        assert site.releases is not None
         with directory.lock():
             protection.save_releases(directory, site.releases)
-        return total(TaskValues(values, risk, is_public=True), label=label)
+        sent = messages.of_noisy_sum(site.releases, unit)
+        return total(values, label, sent, messages.of_budget(site.releases, unit))
+
+    def total_of_mean(values: PyTree, call: int, has_groups: bool) -> PyTree:
+        return noisy_total(values, f"task-{call + 1}", messages.unit(has_groups))
 
     def count(config: Config, dataset: tasks.TaskDataset, num_classes: int | None) -> Numbers:
-        numbers = _count(config, dataset, num_classes, number, total, risk)
+        sizes, classes = _own_numbers(config, dataset, num_classes, number)
+        if config.class_weights == BALANCED and config.dp_epsilon is None:
+            return total(sizes | classes, _NUMBERS, messages.of_class_counts())
+        numbers = total(sizes, _NUMBERS, messages.of_sum()) | classes  # The classes stay here.
         if dataset.releases is None or not protection.has_noisy_classes(config):
             return numbers
         groups = None if config.dp_unit == IMAGE else dataset.train.groups
         own = dataset.releases.class_counts(task_data.labels_of(dataset), groups, num_classes or 1)
-        totals = dataset.releases.usable_counts(noisy_total(own, "classes"), config.agents)
+        noisy = noisy_total(own, "classes", messages.unit_of(dataset))
+        totals = dataset.releases.usable_counts(noisy, config.agents)
         return {**numbers, "classes": np.ceil(totals).astype(int)}
 
     site = _setup.site_of(config, connection)._replace(
-        total=sum_of_task,
-        noisy_total=lambda values, call: noisy_total(values, f"task-{call + 1}"),
-        sites=len(connection.entries),
+        total=exact_total, noisy_total=total_of_mean, sites=len(connection.entries)
     )
+    if has_begun:
+        site = sources.continuing(config, directory, site)
     dataset = _setup.read(config, connection, site)
     config = task_data.with_choices(config, dataset, given)
     dataset, stopping = _setup.hold_out(config, dataset, connection)
@@ -122,13 +140,14 @@ def train(
         _check_examples(run, fitter.task.dataset)
     else:
         _write_description(fitter, connection)
+    sent = messages.with_guarantee(messages.planned, run.data)
     params, model_state = fitter.initial_variables()
     config = config.replace(weights=run.config.weights, gossip_rate=run.config.gossip_rate)
     with jax.enable_x64(False), preparation.precision(config):
         result = train_at_site(
             dataclasses.replace(fitter.parts, wants_masks=config.secure_sums).step,
             params,
-            _ordered_data(fitter, connection, _setup.must_agree(config, code, dataset)),
+            _ordered_data(fitter, connection, sent, _setup.must_agree(config, code, dataset)),
             model_state=model_state,
             batch_size=None if run.privacy else run.data.padded_batch_size,
             steps=run.steps,
@@ -161,7 +180,7 @@ def _forget_sums(directory: RunDirectory) -> None:
 
     If another site has begun the run meanwhile, this site receives the sums from it.
     """
-    for label in (_SIZES, _NUMBERS, "classes", "task-*"):
+    for label in (_NUMBERS, "classes", "task-*"):
         for path in directory.path.glob(stored_sums.path_of(directory, label).name):
             with directory.lock():
                 path.unlink()
@@ -181,31 +200,20 @@ def _check_examples(run: preparation.Run, dataset: tasks.TaskDataset) -> None:
         )
 
 
-def _count(
-    config: Config,
-    dataset: tasks.TaskDataset,
-    num_classes: int | None,
-    site: int,
-    total: Callable[..., PyTree],
-    risk: str | None,
-) -> Numbers:
-    """Sums the numbers over the sites."""
+def _own_numbers(
+    config: Config, dataset: tasks.TaskDataset, num_classes: int | None, site: int
+) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
+    """Returns this site's part of the `Numbers`: the public sizes, and those of the classes."""
     own, is_here = np.arange(dataset.train.size), np.arange(config.agents) == site
     sizes = {
         "examples": is_here * len(own),
         "protected": is_here * task_data.count_protected(config, dataset, own),
     }
-    classes = {"classes": task_data.class_counts(dataset.train, own, num_classes)}
-    if config.class_weights != BALANCED or config.dp_epsilon is not None:  # The classes stay here.
-        return total(TaskValues(sizes, risk, is_public=True), label=_NUMBERS) | classes
-    if stored_sums.read(RunDirectory(config.workdir or ""), _NUMBERS) is None:
-        examples = total(TaskValues(sizes["examples"], risk, is_public=True), label=_SIZES)
-        risk = risk or (None if floor.holds(examples.tolist()) else _TOO_FEW_FOR_CLASS_SIZES)
-    return total(TaskValues(sizes | classes, risk), label=_NUMBERS)
+    return sizes, {"classes": task_data.class_counts(dataset.train, own, num_classes)}
 
 
 def _ordered_data(
-    fitter: TaskFitter, connection: Connection, settings: Mapping[str, Any]
+    fitter: TaskFitter, connection: Connection, sent: Disclosure, settings: Mapping[str, Any]
 ) -> OrderedData:
     def order(epoch: int) -> tuple[np.ndarray, np.ndarray]:
         rows, mask = fitter.order.rows_and_mask(epoch)
@@ -214,7 +222,7 @@ def _ordered_data(
     dataset, steps = fitter.task.dataset, fitter.run.data.steps_per_epoch
     guarantee = fitter.run.data.guarantee
     return OrderedData(
-        dataset.train, dataset.given, steps, order, guarantee, settings, connection.flags
+        dataset.train, dataset.given, steps, order, sent, guarantee, settings, connection.flags
     )
 
 

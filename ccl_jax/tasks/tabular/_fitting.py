@@ -17,7 +17,6 @@ from ccl_jax.tasks.tabular import _roles, cells, encoding
 from ccl_jax.tasks.tabular._roles import CATEGORIES, FEWEST_ROWS, NUMBERS, Description
 from ccl_jax.tasks.tabular.files import Rows
 from ccl_jax.tasks.tabular.preprocessing import Categorical, Label, Numeric, Preprocessing
-from ccl_jax.training.secure_sums import FEWEST_SITES
 
 _MOST_BINS, _ROWS_PER_BIN = 12, 40
 # Each histogram divides the interval that holds a quantile into this many parts.
@@ -70,11 +69,8 @@ class Sites:
         return pairs.group_by(pairs.column_names, use_threads=False).aggregate([])["cell"]
 
     def count(self, indices: np.ndarray, size: int) -> np.ndarray:
-        """Returns `[2, size]`: how many training rows have each index, and how many sites have any."""
-        is_counted = self.is_training & (indices >= 0)
-        pairs = self.of_row[is_counted] * size + indices[is_counted]
-        counts = np.bincount(pairs, minlength=len(self.names) * size).reshape(-1, size)
-        return np.stack([counts.sum(axis=0), (counts > 0).sum(axis=0)])
+        """Returns `[size]`, the number of training rows that have each index."""
+        return np.bincount(indices[self.is_training & (indices >= 0)], minlength=size)
 
 
 def fit(
@@ -95,9 +91,6 @@ def fit(
     """
     reports = sites.gather(describe(sites, label, roles, has_classes=bool(classes or regression)))
     columns = _roles.agree({site: report["columns"] for site, report in reports.items()})
-    # Two sites cannot train without consent anyway.
-    is_free = len(reports) < FEWEST_SITES or all(x["consents"] for x in reports.values())
-    fewest_sites = 1 if is_free else FEWEST_SITES
     labels = {site: report["label"] for site, report in reports.items()}
     has_numbers = any(x and x["kind"] == NUMBERS for x in labels.values())
     if has_numbers and regression is False:
@@ -109,10 +102,7 @@ def fit(
     numeric = [column["name"] for column in columns if column["kind"] == NUMBERS]
     named = {x["name"]: ("", *x["categories"]) for x in columns if x["kind"] == CATEGORIES}
     counts = _count(sites, numeric, named)
-    is_kept = {
-        name: (rows >= FEWEST_ROWS) & (holders >= fewest_sites)
-        for name, (rows, holders) in counts["columns"].items()
-    }
+    is_kept = {name: rows >= FEWEST_ROWS for name, rows in counts["columns"].items()}
     measured = [name for name in numeric if is_kept[name][1]]
     statistics = _statistics(sites, measured + [label] * regression)
     fitted_label = Label(label, classes)
@@ -126,7 +116,7 @@ def fit(
     categorical = [
         Categorical(name, tuple(x for x, kept in zip(names, is_kept[name], strict=True) if kept))
         for name, names in named.items()
-        if is_kept[name][1:].any() and counts["columns"][name][0].max() < counts["rows"]
+        if is_kept[name][1:].any() and counts["columns"][name].max() < counts["rows"]
     ]
     if not inputs and not categorical:
         raise ValueError(
@@ -135,7 +125,7 @@ def fit(
         )
     used = {x.name for x in inputs} | {x.name for x in categorical}
     unused = {
-        x["name"]: _reason(x, counts["columns"].get(x["name"]), fewest_sites)
+        x["name"]: _reason(x, counts["columns"].get(x["name"]))
         for x in columns
         if x["name"] not in used
     }
@@ -167,7 +157,7 @@ def describe(sites: Sites, label: str, roles: Collection[str], has_classes: bool
             labels = _roles.describe_label(
                 rows.column(label).take(own), 1 if is_alone else FEWEST_ROWS
             )
-        reports[site] = {"columns": columns, "label": labels, "consents": sites.place.trusts_peers}
+        reports[site] = {"columns": columns, "label": labels}
     return reports
 
 
@@ -182,7 +172,7 @@ def find_classes(
         spellings = _roles.agree_on_classes(label, labels)
         classes = tuple(spellings[key] for key in sorted(spellings, key=_order))
     is_unknown = cells.indices(sites.rows.column(label), classes) < 0
-    if sites.total(np.array([1, is_unknown.any()]))[1]:
+    if sites.total(int(is_unknown.any())):
         problem = "is not in --class_names" if declared else f"no site has in {FEWEST_ROWS} rows"
         sites.rows.refuse(label, is_unknown, f", a class that {problem}. {advice}")
         raise ValueError(f"Another site has a class of {label} that {problem}. {advice}")
@@ -215,11 +205,10 @@ def _statistics(
     for name in names:
         column = encoding.numbers(sites.rows, name)[sites.is_training]
         values.append(np.sort(column[~np.isnan(column)]))
-    # All columns share one array, because a sum refuses an array that few sites contribute to.
     counts, sums = sites.total(np.array([(len(x), x.sum()) for x in values], float)).T
     means = sums / counts
-    squares = [(len(x), np.square(x - mean).sum()) for x, mean in zip(values, means, strict=True)]
-    deviations = np.sqrt(sites.total(np.array(squares, float))[:, 1] / counts)
+    squares = [np.square(x - mean).sum() for x, mean in zip(values, means, strict=True)]
+    deviations = np.sqrt(sites.total(np.array(squares, float)) / counts)
     deviations[deviations <= 1e-7 * np.abs(means)] = 0  # The model computes in float32.
     means, deviations = _rounded(means), _rounded(deviations)
     if sites.groups is not None:  # Otherwise one patient's rows could put an edge at an extreme.
@@ -251,7 +240,7 @@ def _quantiles(
         widths = np.where(is_open, widths / _PARTS, widths)
         limits = lows[..., None] + widths[..., None] * np.arange(_PARTS + 1)
         below = np.stack([np.searchsorted(*pair) for pair in zip(values, limits, strict=True)])
-        _, below = sites.total((1, below * is_open[..., None]))  # The 1 counts as a contribution.
+        below = sites.total(below * is_open[..., None])
         part = (below[..., 1:-1] < ranks[..., None]).sum(axis=-1)
         lows = lows + widths * part * is_open
         is_open &= np.take_along_axis(np.diff(below), part[..., None], -1)[..., 0] >= _FEW_ROWS
@@ -273,15 +262,12 @@ def _rounded(values: np.ndarray) -> np.ndarray:
     return np.array([float(f"{x:.7g}") for x in values])
 
 
-def _reason(column: Description, counts: np.ndarray | None, fewest_sites: int) -> str:
+def _reason(column: Description, counts: np.ndarray | None) -> str:
     """Returns why a column is no input."""
     if counts is None:
         return column["kind"]
-    is_frequent = counts[0, 1:] >= FEWEST_ROWS
-    if not is_frequent.any():
+    if not (counts[1:] >= FEWEST_ROWS).any():
         return "too few equal values" if column["kind"] == CATEGORIES else "too few values"
-    if (counts[1, 1:][is_frequent] < fewest_sites).all():
-        return f"fewer than {fewest_sites} sites share its values"
     return "constant"
 
 

@@ -4,19 +4,16 @@ from collections.abc import Mapping
 from typing import Any
 
 from ccl_jax.tasks.tabular import _roles, cells
-from ccl_jax.training.secure_sums import FEWEST_SITES
 
 
-def describe(reports: Mapping[str, Any], site: str, label: Mapping[str, Any]) -> str:
+def describe(reports: Mapping[str, Any], label: Mapping[str, Any]) -> str:
     """Returns the roles that the run will give the columns; raises ValueError if it would refuse them.
 
     Args:
       reports: The `TaskDataset.report` of each site.
-      site: The name of this site.
       label: The label in the preprocessing of this site's rows.
     """
     by_site = {name: report["columns"] for name, report in reports.items()}
-    is_free = len(reports) < FEWEST_SITES or all(x["consents"] for x in reports.values())
     roles = {label["name"]: _of_label({name: x["label"] for name, x in reports.items()}, label)}
     for column in _roles.agree(by_site):
         key, kind = cells.key(column["name"]), column["kind"]
@@ -25,10 +22,6 @@ def describe(reports: Mapping[str, Any], site: str, label: Mapping[str, Any]) ->
         empty = [name for name, x in found.items() if x["kind"] == _roles.EMPTY]
         if empty and kind != _roles.EMPTY:
             role.append(f"empty at {', '.join(empty)}")
-        named = [name for x in found.values() for name in x["categories"]]
-        own = found[site]["categories"] if site in found else []
-        if not is_free and (rare := [x for x in own if named.count(x) < FEWEST_SITES]):
-            role.append(f'may count as "other", because few sites have them: {", ".join(rare[:6])}')
         roles[column["name"]] = "; ".join(role)
     width = max(map(len, roles))
     lines = [f"  {name:{width}}  {role}" for name, role in roles.items()]

@@ -89,7 +89,7 @@ def batches(
     batches, each spreads its samples evenly over the epoch, so that every step represents all the
     data. All batches have the same shape: they are padded with samples of the same agent, repeated if
     necessary. Their mask is False: they enter batch statistics, but their losses are ignored. The first
-    missing or infinite value in a batch causes a warning.
+    missing input or infinite value in a batch causes a warning.
 
     An agent with fewer samples than an epoch has steps has some empty batches. "fedavg" with weights or
     sampling then trains on the first example of the padding, so that the agent keeps its weight. This
@@ -122,7 +122,7 @@ def batches(
     Raises:
       ValueError: If the arrays differ in length or do not match the partition, if an entry with a
         weight above 0 is masked, or if the labels are the integers -1 and 1. The iterator raises it
-        for a number that does not fit in JAX's 32 bits.
+        for a missing target with a weight above 0, and for a number that does not fit in JAX's 32 bits.
 
     Example:
       >>> inputs, labels = np.arange(12.0).reshape(6, 2), np.array([0, 0, 1, 1, 1, 1])

@@ -9,7 +9,7 @@ import numpy as np
 
 from ccl_jax import trees
 from ccl_jax._core.batch import Batch
-from ccl_jax.data.missing_values import refuse_masked, refuse_overflow
+from ccl_jax.data.missing_values import refuse_masked, refuse_missing_targets, refuse_overflow
 from ccl_jax.training import custom_loss, scorer
 from ccl_jax.training.library import batching, grain_sources
 
@@ -24,12 +24,14 @@ class Examples(abc.ABC):
     """Inputs, targets and optional weights, of which only one batch needs to be in memory.
 
     Attributes:
+      name: The name by which messages refer to the examples.
       size: The number of examples in one epoch.
       is_in_memory: Whether reading never waits for a disk or for the user's code.
       may_be_random: Whether the user's code produces the examples.
       weights: `[size, ...]`, weights that were passed as an array; otherwise None.
     """
 
+    name: str
     size: int
     is_in_memory: bool = False
     may_be_random: bool = True
@@ -52,14 +54,12 @@ class Examples(abc.ABC):
         """Returns the batch of the examples `rows [1, batch]`, of which `mask` marks the real ones."""
         mask = np.ones(rows.shape, bool) if mask is None else mask
         inputs, targets, *of_source = self.take(rows, epoch)
-        if self.weights is not None:
-            weights = self.weights[rows]
-        elif of_source:
-            (weights,) = of_source
-        else:
-            return Batch(inputs, targets, mask)
-        weights[~mask] = 0
-        return Batch(inputs, targets, weights)
+        if self.weights is not None or of_source:
+            weights = of_source[0] if self.weights is None else self.weights[rows]
+            weights[~mask] = 0
+            mask = weights
+        refuse_missing_targets(self.name, targets, mask, rows)
+        return Batch(inputs, targets, mask)
 
 
 class NoExamplesError(ValueError):
@@ -156,7 +156,7 @@ class _Arrays(Examples):
         self.is_in_memory, self.may_be_random = not lazy and not is_mapped, bool(lazy)
         inputs, targets, self.size = batching.as_arrays(*jax.tree.map(check_as, (inputs, targets)))
         self.pair = jax.tree.map_with_path(lambda path, x: lazy.get(path, x), (inputs, targets))
-        self._name = name
+        self.name = name
         _check_not_empty(name, self.size)
         self.weights = None if weights is None else batching.as_weights(weights, self.size)
 
@@ -171,7 +171,7 @@ class _Arrays(Examples):
     def _row(self, lazy: Any, row: int) -> Any:
         example = lazy[row]  # The variables of netCDF return masked arrays.
         weights = None if self.weights is None else self.weights[row]
-        _refuse_masked_example(f"Row {row} of {self._name}", example, weights)
+        _refuse_masked_example(f"Row {row} of {self.name}", example, weights)
         return example
 
     def blocks(self) -> Iterator[tuple[np.ndarray, bool]]:
@@ -192,7 +192,7 @@ class _Source(Examples):
     """An object with a length, whose elements are the pairs of single examples."""
 
     def __init__(self, name: str, source: Any) -> None:
-        self._name, self._source, self.size = name, source, _length(source)
+        self.name, self._source, self.size = name, source, _length(source)
         _check_not_empty(name, self.size)
         self._first = self._read(0)
         self._epoch_length = self.size if grain_sources.is_grain(source) else 0
@@ -213,12 +213,12 @@ class _Source(Examples):
         element = self._source[row]
         if not isinstance(element, tuple | list) or len(element) not in (2, 3):
             raise ValueError(
-                f"{self._name}[{row}] is a {type(element).__name__} that is not a pair. Each element "
+                f"{self.name}[{row}] is a {type(element).__name__} that is not a pair. Each element "
                 "must be (inputs, targets) or (inputs, targets, weights) of one example. With Grain, "
                 "convert the elements with map, and do not filter them."
             )
         weights = element[2] if len(element) == 3 else None
-        _refuse_masked_example(f"{self._name}[{row}]", element[:2], weights)
+        _refuse_masked_example(f"{self.name}[{row}]", element[:2], weights)
         pair = jax.tree.map(np.asarray, tuple(element[:2]), is_leaf=_is_list_of_numbers)
         if len(element) == 2:
             return pair
@@ -228,7 +228,7 @@ class _Source(Examples):
         example = self._read(row)
         if jax.tree.map(_form, example) != jax.tree.map(_form, self._first):
             raise ValueError(
-                f"{self._name}[{row}] is {jax.tree.map(trees.form, example)}, but the first example is "
+                f"{self.name}[{row}] is {jax.tree.map(trees.form, example)}, but the first example is "
                 f"{jax.tree.map(trees.form, self._first)}. Pad or convert all examples to the same "
                 "shapes and dtypes."
             )

@@ -34,6 +34,7 @@ def train(folder: Path, method: str, sites: int, rank: int, name: str) -> list[f
         on_step=on_step,
         progress=False,
         trust_peers=True,
+        ledger=folder / "ledger.jsonl",
     )
     return ends
 

@@ -92,6 +92,8 @@ def train_at_sites(case: Case) -> None:
             sites=case.sites,
             name=name,
             workdir=case.folder / "function" / name,
+            trust_peers=True,
+            ledger=case.folder / "ledger.jsonl",
         )
 
     with ThreadPoolExecutor(len(SITES)) as pool:

@@ -105,7 +105,8 @@ FEATURES = {
         "epochs",
     ),
     "real_sites": Feature(
-        f"site --sites={{case.sites}} --name={{site}} {_HEART} --workdir={{case.output}}/{{site}}",
+        f"site --sites={{case.sites}} --name={{site}} {_HEART} --workdir={{case.output}}/{{site}} "
+        "--trust_peers --ledger={case.folder}/ledger.jsonl",
         4,
         "epochs",
         calls.train_at_sites,

@@ -82,6 +82,7 @@ def train_at_site(
         on_step=on_step,
         progress=False,
         trust_peers=True,
+        ledger=folder / "ledger.jsonl",
     )
 
 

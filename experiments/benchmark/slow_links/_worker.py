@@ -101,6 +101,7 @@ def train_at_site(run: Mapping[str, Any], folder: Path, rank: int) -> None:
         ),
         progress=False,
         trust_peers=True,
+        ledger=folder / "ledger.jsonl",
     )
 
 

@@ -11,7 +11,7 @@ METHODS = {
     "continues": {"algorithm": "qg-dsgdm-n", "lambda_m": 0.1, "lambda_d": 0.1},
     "waits": {"algorithm": "choco-sgd", "compression": "top-k:0.3", "gossip_rate": 0.3},
     "exact": {"algorithm": "tree-all-reduce"},
-    "private": {"algorithm": "tree-all-reduce", "dp_epsilon": 8.0},
+    "private": {"algorithm": "tree-all-reduce", "dp_epsilon": 8.0, "class_names": "0,1"},
 }
 EXACT_METHODS = ("exact", "private", "int8", "diloco", "int2", "diloco with int4")
 
@@ -66,7 +66,7 @@ class Plan:
 
     @property
     def needs_consent(self) -> bool:
-        return not self.secure_sums and self.method != "private"
+        return self.method != "private"
 
 
 def draw(seed: int) -> Plan:

@@ -161,7 +161,7 @@ class ProgramSchedule(Schedule):
                 summand(name, call),
                 topology=graph,
                 label=call.label,
-                trust_peers=len(plan.names) == 2,
+                trust_peers=True,
                 **place,
             )
         else:

@@ -12,7 +12,7 @@ from ccl_jax.sites._transport import frames
 from tests.sites.schedules.plan import LOW_BIT_METHODS, STEPS
 
 BATCH_SIZE, MOMENTUM = 8, 0.8
-# With secure sums, sites and batches are larger, so that any three sites satisfy the floor.
+# The schedules with secure sums also cover larger sites and batches.
 SCALE = {False: 1, True: 6}
 
 # The steps per update with the feature "accumulates", and the step from which a site asks to stop.

@@ -39,7 +39,6 @@ class Exchange(abc.ABC):
       divides_means: Whether the means of a step travel in parts; see `formats.divides_means`.
       is_secure: Whether every sum must be a secure one.
       is_private: Whether the steps are differentially private.
-      trusts_peers: Whether a real site has consented to messages without protection.
       masks: The masks of a real site with secure sums, once the members have agreed on their keys.
       privacy: The mechanism of the private steps in this process.
     """
@@ -47,7 +46,6 @@ class Exchange(abc.ABC):
     divides_means = True
     is_secure = False
     is_private = False
-    trusts_peers = False
     masks: Masks | None = None
     privacy: Mechanism | None = None
 
@@ -66,13 +64,8 @@ class Exchange(abc.ABC):
 
     @property
     def of_steps(self) -> Protection:
-        """The protection of a training step's messages, other than its secure sums."""
+        """The protection of a training step's messages, and of all that depends only on them."""
         return Protection.PRIVATE if self.is_private else Protection.NONE
-
-    @property
-    def of_models(self) -> Protection:
-        """The protection of a message that depends on the data only through the trained model."""
-        return Protection.MASKED if self.is_secure else self.of_steps
 
     @property
     def colluders(self) -> int | None:

@@ -27,7 +27,7 @@ from ccl_jax.sites.driver.step.masks import PIECE_WORDS, AddMasks
 def total_of_all_sites(
     exchange: Exchange, name: str, values: ArraysBySite, protection: Protection = Protection.NONE
 ) -> list[np.ndarray]:
-    """Like `sweeps.total`, but secure if the exchange is. `protection` is that of the plain values.
+    """Like `sweeps.total`, but secure if the exchange is.
 
     The same values may be summed again after a failure. If a site were missing then, the difference of
     the totals would reveal its values, so a secure sum needs all sites.
@@ -35,16 +35,18 @@ def total_of_all_sites(
     if not exchange.is_secure:
         return sweeps.total(exchange, name, values, protection)
     exchange.require_all_sites()
-    return total_of_members(exchange, name, values)
+    return total_of_members(exchange, name, values, protection)
 
 
-def total_of_members(exchange: Exchange, name: str, values: ArraysBySite) -> list[np.ndarray]:
+def total_of_members(
+    exchange: Exchange, name: str, values: ArraysBySite, protection: Protection
+) -> list[np.ndarray]:
     """Returns the secure sum of each array over the present members."""
     # In float64, every entry of a total has its full precision.
     wide = {site: list(map(_widened, arrays)) for site, arrays in values.items()}
     dtypes = [np.asarray(x).dtype for x in values[exchange.here[0]]]
     groups = [Group([position]) for position in range(len(dtypes))]
-    totals = SecureSums(exchange).total(name, wide, groups)
+    totals = SecureSums(exchange, protection).total(name, wide, groups)
     with np.errstate(over="ignore"):  # A total can exceed its type, as in a plain sum.
         return [x.astype(dtype, copy=False) for x, dtype in zip(totals, dtypes, strict=True)]
 
@@ -98,10 +100,10 @@ class _Summand(NamedTuple):
 
 
 class SecureSums:
-    """Computes secure sums over the members of an exchange."""
+    """Computes secure sums over the members of an exchange. `protection` is that of the totals."""
 
-    def __init__(self, exchange: Exchange) -> None:
-        self._exchange = exchange
+    def __init__(self, exchange: Exchange, protection: Protection) -> None:
+        self._exchange, self._protection = exchange, protection
         self._for_totals, self._for_messages = payloads.Recycler(), payloads.Recycler()
 
     def total(
@@ -220,7 +222,7 @@ class SecureSums:
 
         for depth in range(tree.height, 0, -1):
             outgoing = {edge: (masked, [of_subtree(edge[0])]) for edge in tree.up(at(depth))}
-            receive = exchange.send(name, outgoing, Protection.MASKED)
+            receive = exchange.send(name, outgoing, self._protection)
             yield
             of_children = _by_site(receive(dict.fromkeys(tree.down(at(depth - 1)), masked)))
 
@@ -228,7 +230,7 @@ class SecureSums:
             _decode(of_subtree(root), _of_part(part, summands[root]), results)
         for depth in range(tree.height):
             outgoing = dict.fromkeys(tree.down(at(depth)), (plain, results))
-            receive = exchange.send(name, outgoing, Protection.MASKED)
+            receive = exchange.send(name, outgoing, self._protection)
             yield
             for message in receive(dict.fromkeys(tree.up(at(depth + 1)), plain)).values():
                 sum_parts.copy(message, results)

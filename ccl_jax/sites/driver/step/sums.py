@@ -48,7 +48,7 @@ class Sums:
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
         self._recycler = payloads.Recycler()
-        self._secure = SecureSums(exchange)
+        self._secure = SecureSums(exchange, exchange.of_steps)
         self.attachment: Attachment | None = None
 
     def sum(

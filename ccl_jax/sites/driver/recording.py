@@ -1,0 +1,158 @@
+"""Keeps the ledger's entry of a run, a sum or a check up to date.
+
+The entry is written before the site connects, and again before the first message that depends on the
+records. A start that fails between the two therefore costs no privacy.
+"""
+
+import contextlib
+import secrets
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from ccl_jax.sites._transport.failures import Refusal
+from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites.driver import consent, ledger
+from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.driver.disclosure import Disclosure
+from ccl_jax.sites.driver.ledger import Balance, Entries, Entry
+
+# After a kill, the counts of at most so many seconds are missing.
+_UPDATE_SECONDS = 10.0
+
+
+class Recording:
+    """One process's part in an entry. A resumed run continues the entry of its earlier processes.
+
+    Args:
+      connection: The options of the site, with its ledger.
+      directory: Its run directory.
+      label: The label of a sum.
+      id: The identifier that the sites have agreed on, if they have.
+
+    Attributes:
+      private_steps: The number of private steps in which this process has used the data.
+      summary: The entries for a run's summary.json.
+    """
+
+    def __init__(
+        self, connection: Connection, directory: Path, label: str = "", id: str = ""
+    ) -> None:
+        self._connection = connection
+        self._new = Entry(
+            site=connection.names[connection.site],
+            subject="",
+            id=id or secrets.token_hex(8),
+            directory=str(directory.absolute()),
+            recipients=connection.others,
+            date=ledger.now(),
+            label=label,
+            has_begun=bool(id),
+        )
+        self._lock = threading.Lock()
+        self._nodes: list[Node] = []
+        self.private_steps = 0
+        self.summary: dict[str, Any] = {}
+        self._recorded_bytes = self._recorded_steps = 0
+
+    def refusal(self, planned: Disclosure) -> Refusal | None:
+        """Returns the reason why this site must not send these messages; None if it may."""
+        if planned.exact and not self._connection.trusts_peers:
+            return consent.refusal(planned, self._new.has_begun)
+        if self._connection.total_epsilon is None:
+            return None
+        return self._refusal_of_total(planned, ledger.read(self._connection.ledger))
+
+    def balance_after(self, planned: Disclosure) -> Balance:
+        """Returns the total that the ledger will have once these messages have been sent."""
+        return self._balance_after(planned, ledger.read(self._connection.ledger))
+
+    @contextlib.contextmanager
+    def open(self, disclosure: Disclosure) -> Iterator[None]:
+        """Writes the entry, and updates its counts until the context ends."""
+        with ledger.editing(self._connection.ledger) as entries:
+            self._add_to(entries, disclosure, self._new.has_begun)
+            self._count(entries, unfinished=1)
+        has_ended = threading.Event()
+        updater = threading.Thread(target=self._update_until, args=(has_ended,), daemon=True)
+        updater.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            updater.join()
+            self._update(unfinished=-1)
+
+    def watch(self, node: Node) -> None:
+        """Counts the messages of a node."""
+        self._nodes.append(node)
+
+    def begin(self, id: str, disclosure: Disclosure) -> None:
+        """Records all messages as sent, inside `open`, when the sites have agreed on an identifier.
+
+        Raises:
+          Refusal: If another process has meanwhile spent too much of the total epsilon.
+        """
+        with self._lock, ledger.editing(self._connection.ledger) as entries:
+            before, self._new = self._new, self._new._replace(id=id, has_begun=True)
+            if refusal := self._refusal_of_total(disclosure, entries):
+                self._new = before
+                raise refusal
+            self._add_to(entries, disclosure, has_begun=True)
+            if before.id != id:
+                entries.pop(before.key, None)
+                self._recorded_bytes = 0
+                self._count(entries, unfinished=1)
+
+    def _refusal_of_total(self, planned: Disclosure, entries: Entries) -> Refusal | None:
+        limit = self._connection.total_epsilon
+        if limit is None or not (planned.exact or planned.spending):
+            return None
+        if not (after := self._balance_after(planned, entries)).exceeds(limit):
+            return None
+        reason = (
+            f"The ledger is {self._connection.ledger}. With this {planned.subject}, it would say:"
+        )
+        return consent.refusal_of_total(planned, limit, f"{reason} {after.describe()}")
+
+    def _balance_after(self, planned: Disclosure, entries: Entries) -> Balance:
+        after = dict(entries)
+        self._add_to(after, planned, has_begun=True)
+        return ledger.balance(after)
+
+    def _add_to(self, entries: Entries, disclosure: Disclosure, has_begun: bool) -> None:
+        """Adds the messages to the entry, from which nothing is ever removed."""
+        new = self._new._replace(subject=disclosure.subject)
+        entry = entries.get(new.key, new)
+        spendings = filter(None, [entry.spending, disclosure.spending if has_begun else None])
+        entries[new.key] = entry._replace(
+            protections={**entry.protections, **disclosure.protections(has_begun)},
+            is_exact=entry.is_exact or any(has_begun or x.is_early for x in disclosure.exact),
+            spending=max(spendings, key=lambda x: x.mechanism.steps, default=None),
+        )
+
+    def _update_until(self, has_ended: threading.Event) -> None:
+        while not has_ended.wait(_UPDATE_SECONDS):
+            self._update()
+
+    def _update(self, unfinished: int = 0) -> None:
+        # The entry already covers all messages, so a full disk need not end the run or hide its error.
+        path = self._connection.ledger
+        with self._lock, contextlib.suppress(ValueError), ledger.editing(path) as entries:
+            self._count(entries, unfinished)
+
+    def _count(self, entries: Entries, unfinished: int) -> None:
+        """Adds the counts since the last call to the entry."""
+        if (entry := entries.get(self._new.key)) is None:  # Somebody has removed the ledger.
+            return
+        links = [link for node in self._nodes for link in list(node.used_links)]
+        sent, steps = sum(link.bytes_sent for link in links), self.private_steps
+        names = set(entry.messages).union(*(link.names_sent for link in links))
+        entries[entry.key] = entry._replace(
+            messages=tuple(sorted(names)),
+            bytes=entry.bytes + sent - self._recorded_bytes,
+            private_steps=entry.private_steps + steps - self._recorded_steps,
+            unfinished=entry.unfinished + unfinished,
+        )
+        self._recorded_bytes, self._recorded_steps = sent, steps
