@@ -16,6 +16,8 @@ from urllib.parse import urlsplit
 
 import filelock
 
+from ccl_jax._core import user_folders
+
 if TYPE_CHECKING:
     import requests
 
@@ -82,10 +84,7 @@ def usual_places() -> list[Path]:
 
 
 def _user_cache() -> Path:
-    given = os.environ.get("XDG_CACHE_HOME", "")
-    # One that is not absolute is to be ignored, by the specification of that variable.
-    found = Path(given if os.path.isabs(given) else os.path.expanduser("~/.cache"))
-    if not found.is_absolute():
+    if (found := user_folders.cache()) is None:
         raise ValueError("There is no home directory to download to. Pass a folder as --data_dir.")
     return found
 

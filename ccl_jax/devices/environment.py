@@ -14,6 +14,8 @@ from typing import Any
 import jax
 from jax.experimental.compilation_cache import compilation_cache
 
+from ccl_jax._core import user_folders
+
 # Settings of JAX for debugging with which steps cannot be compiled, or data not moved to devices: by
 # name, such a value -> one with which they can.
 _DISALLOW = {"disallow": "allow", "disallow_explicit": "allow"}
@@ -256,10 +258,7 @@ def _user_cache() -> str | None:
 
     None where there is no home directory, or nothing can be written there.
     """
-    cache = os.environ.get("XDG_CACHE_HOME", "")
-    if not os.path.isabs(cache):  # Which is to be ignored, by the specification of that variable.
-        cache = os.path.expanduser("~/.cache")
-    if not os.path.isabs(cache):
+    if (cache := user_folders.cache()) is None:
         return None
     kind = hashlib.sha256(processor().encode()).hexdigest()[:8]
     folder = Path(cache, "ccl_jax", f"{jax.__version__}-{kind}")

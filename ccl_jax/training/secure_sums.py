@@ -83,5 +83,5 @@ def check_model_state(unaveraged: Sequence[str]) -> None:
         raise ValueError(
             f"The model state {name} depends on the batch, but cannot be averaged, so secure sums do "
             "not cover it. Give it a floating-point or signed integer type, or pass --nosecure_sums "
-            "and --trust_peers at every site."
+            "at every site."
         )

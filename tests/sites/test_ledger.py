@@ -173,10 +173,10 @@ def test_the_noisy_statistics_of_a_task_count_once(tmp_path, registries, capsys)
         return ccl_jax.tasks.TaskData(examples, examples)
 
     flags = ["--task=means", "--dp_epsilon=3", "--dp_sample_rate=1", "--class_weights=balanced"]
-    assert run(*flags, "--dp_total_epsilon=2") == {2}
+    assert run(*flags, "--dp_epsilon=4", "--dp_total_epsilon=3") == {2}
     assert entries() == []
     assert run(*flags, "--dp_total_epsilon=3", "--check") == {0}
-    assert "would say: Total since" in capsys.readouterr().out
+    assert "would state: Total since" in capsys.readouterr().out
     assert run(*flags, "--dp_total_epsilon=3") == {0}
     (found,) = balance().totals
     assert found.runs == 1 and found.epsilon == pytest.approx(3, abs=0.01)

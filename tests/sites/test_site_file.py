@@ -117,6 +117,7 @@ MISTAKES = {
         str,
         [*BERLIN, "--check", "--trust_peers", "--ledger=sites.toml"],
     ),
+    "is not a regular file": (str, [*BERLIN, "--ledger=."]),
     "There is no ledger at": (str, [*BERLIN, "--show_ledger"]),
 }
 

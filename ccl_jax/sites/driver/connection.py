@@ -1,6 +1,7 @@
 """The information with which a real site connects."""
 
 import dataclasses
+import math
 import numbers
 import os
 from collections.abc import Sequence
@@ -15,6 +16,8 @@ from ccl_jax.sites._transport.site_file import Entry
 from ccl_jax.sites.driver import ledger as ledgers
 
 PATIENCE_SECONDS = 60.0
+
+_TOTAL_EPSILON = ranges.Range("a number > 0, or inf for no limit", lambda x: x > 0)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,7 +39,7 @@ class Connection:
       proxy: The HTTP proxy through which this site dials.
       secure_sums: Whether all sums must be secure.
       trusts_peers: Whether this site consents to messages that may reveal its examples.
-      total_epsilon: The largest total that it accepts for its ledger, if it has a limit.
+      total_epsilon: The largest total that it accepts for its ledger.
       topology: The graph that the site file specifies, if any.
     """
 
@@ -54,7 +57,7 @@ class Connection:
     proxy: Proxy | None = None
     secure_sums: bool = False
     trusts_peers: bool = False
-    total_epsilon: float | None = None
+    total_epsilon: float = math.inf
     topology: str | None = None
 
     def __post_init__(self) -> None:
@@ -64,8 +67,7 @@ class Connection:
         # A text such as "no" must not count as consent.
         if not isinstance(self.trusts_peers, bool):
             raise ValueError(f"trust_peers is {self.trusts_peers!r}. Pass True or False.")
-        if self.total_epsilon is not None:
-            ranges.check_range("dp_total_epsilon", self.total_epsilon, ranges.POSITIVE)
+        ranges.check_range("dp_total_epsilon", self.total_epsilon, _TOTAL_EPSILON)
 
     @property
     def names(self) -> list[str]:
@@ -138,6 +140,6 @@ def from_site_file(
         min_sites=min_sites,
         proxy=None if proxy is None else parse_proxy(proxy),
         trusts_peers=trust_peers,
-        total_epsilon=dp_total_epsilon,
+        total_epsilon=math.inf if dp_total_epsilon is None else dp_total_epsilon,
         topology=file.topology,
     )

@@ -47,7 +47,7 @@ def refusal_of_total(planned: Disclosure, limit: float, local: str) -> Refusal:
     remedy = planned.remedy if planned.exact else "choose a smaller epsilon at every site"
     return Refusal(
         f"This {planned.subject} would exceed the site's limit of --dp_total_epsilon={limit:g}. To "
-        f"continue, either {remedy}, if the limit then suffices; or raise or remove the limit.",
+        f"continue, either {remedy}, if the limit then suffices; or raise the limit, which inf removes.",
         local,
     )
 

@@ -138,7 +138,8 @@ class JointSum:
             self._check_stored(stored)
             self._log.note(f"Using the sum {label!r} that is stored in {directory.path}.")
             self._record_result(stored)
-            if not stored.is_confirmed and refusal is None:
+            may_offer = refusal is None and (self._connection.trusts_peers or not stored.is_exact)
+            if may_offer and not stored.is_confirmed:
                 with self._recording.open(self._disclosure):
                     # The neighbours may have left long ago, so even an infinite patience must end.
                     self._confirm(stored, min(self._connection.patience_seconds, PATIENCE_SECONDS))

@@ -17,7 +17,7 @@ import filelock
 from boltons.fileutils import atomic_save
 
 from ccl_jax import privacy
-from ccl_jax._core import limits
+from ccl_jax._core import limits, user_folders
 from ccl_jax.runs.storage import formats, permissions
 from ccl_jax.runs.storage.directory import plain
 
@@ -138,10 +138,7 @@ def balance(entries: Entries) -> Balance:
 
 def default_folder() -> Path:
     """Returns the folder of the default ledgers, each of which is named after its site."""
-    state = os.environ.get("XDG_STATE_HOME", "")
-    # The specification of that variable says to ignore a relative path.
-    folder = Path(state if os.path.isabs(state) else os.path.expanduser("~/.local/state"))
-    if not folder.is_absolute():
+    if (folder := user_folders.state()) is None:
         raise ValueError("There is no home directory for the ledger. Pass a file as --ledger.")
     return folder / "ccl_jax" / "ledgers"
 
@@ -152,13 +149,17 @@ def path_of(name: str, given: str | os.PathLike | None) -> Path:
         return default_folder() / f"{name}{SUFFIX}"
     if not isinstance(given, str | os.PathLike) or not os.fspath(given):
         raise ValueError(f"--ledger is {given!r}. Pass the path of a file.")
-    return Path(os.path.expanduser(given)).resolve()
+    path = Path(os.path.expanduser(given)).resolve()
+    if os.path.exists(path) and not path.is_file():
+        raise ValueError(f"--ledger={given} is not a regular file. Pass the path of a file.")
+    return path
 
 
 def read(path: Path) -> Entries:
     """Returns the entries in the order in which they were added; none if the file does not exist."""
     try:
-        with path.open("rb") as lines:
+        with path.open("rb") as file:
+            lines = iter(lambda: file.readline(limits.SETTINGS_BYTES), b"")
             entries = [_from_json(limits.parse(json.loads, line)) for line in lines if line.strip()]
     except FileNotFoundError:
         return {}

@@ -5,6 +5,7 @@ records. A start that fails between the two therefore costs no privacy.
 """
 
 import contextlib
+import math
 import secrets
 import threading
 from collections.abc import Iterator
@@ -60,7 +61,7 @@ class Recording:
         """Returns the reason why this site must not send these messages; None if it may."""
         if planned.exact and not self._connection.trusts_peers:
             return consent.refusal(planned, self._new.has_begun)
-        if self._connection.total_epsilon is None:
+        if self._connection.total_epsilon == math.inf:
             return None
         return self._refusal_of_total(planned, ledger.read(self._connection.ledger))
 
@@ -107,14 +108,12 @@ class Recording:
 
     def _refusal_of_total(self, planned: Disclosure, entries: Entries) -> Refusal | None:
         limit = self._connection.total_epsilon
-        if limit is None or not (planned.exact or planned.spending):
+        if limit == math.inf or not (planned.exact or planned.spending):
             return None
         if not (after := self._balance_after(planned, entries)).exceeds(limit):
             return None
-        reason = (
-            f"The ledger is {self._connection.ledger}. With this {planned.subject}, it would say:"
-        )
-        return consent.refusal_of_total(planned, limit, f"{reason} {after.describe()}")
+        local = f"The ledger {self._connection.ledger} would then state: {after.describe()}"
+        return consent.refusal_of_total(planned, limit, local)
 
     def _balance_after(self, planned: Disclosure, entries: Entries) -> Balance:
         after = dict(entries)

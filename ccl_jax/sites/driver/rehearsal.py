@@ -98,7 +98,7 @@ def check(
         if name in problems:
             problems[name] = comparison.describe_difference(process.name, chosen, name, settings)
     balance = site.recording.balance_after(site.disclosure)
-    hosts.tell(f"After this run, the ledger {connection.ledger} would say: {balance.describe()}")
+    hosts.tell(f"After this run, the ledger {connection.ledger} would state: {balance.describe()}")
     return Findings(problems, facts)
 
 

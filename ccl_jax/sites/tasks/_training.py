@@ -17,6 +17,7 @@ from ccl_jax.runs.preparation import protection, provenance, sources, task_data
 from ccl_jax.runs.storage import site_task_file
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.trainer import TaskFitter
+from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites.arrays import (
     OrderedData,
     TaskValues,
@@ -80,11 +81,12 @@ def train(
     place = {name: arguments[name] for name in _OF_SUMS if name in arguments}
     place |= {"topology": preparation.make_topology(config), "workdir": directory.path}
 
-    def total(
-        values: PyTree, label: str, sent: Disclosure, run: Disclosure = messages.planned
-    ) -> PyTree:
+    def refusal_of(run: Disclosure) -> Refusal | None:
         # A run that has begun has all its sums, and `train_at_site` refuses it if necessary.
-        refusal = None if has_begun else recording.refusal(run)
+        return None if has_begun else recording.refusal(run)
+
+    def total(values: PyTree, label: str, sent: Disclosure) -> PyTree:
+        refusal = refusal_of(messages.planned)
         return sum_over_sites(TaskValues(values, sent, refusal), label=label, **place)
 
     def exact_total(values: PyTree, call: int) -> PyTree:
@@ -92,10 +94,12 @@ def train(
 
     def noisy_total(values: PyTree, label: str, unit: str) -> PyTree:
         assert site.releases is not None
-        with directory.lock():
-            protection.save_releases(directory, site.releases)
+        refusal = refusal_of(messages.of_budget(site.releases, unit))
+        if refusal is None:  # Stored statistics would tie the directory to the refused budget.
+            with directory.lock():
+                protection.save_releases(directory, site.releases)
         sent = messages.of_noisy_sum(site.releases, unit)
-        return total(values, label, sent, messages.of_budget(site.releases, unit))
+        return sum_over_sites(TaskValues(values, sent, refusal), label=label, **place)
 
     def total_of_mean(values: PyTree, call: int, has_groups: bool) -> PyTree:
         return noisy_total(values, f"task-{call + 1}", messages.unit(has_groups))

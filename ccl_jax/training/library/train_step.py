@@ -185,8 +185,8 @@ def make_train_step(
         metrics, and an asynchronous algorithm follows them. Real sites do not use them.
       secure_sums: Whether real sites mask their gradients and validation scores, so that the others
         learn only the totals. By default, they do so if they can, which requires "tree-all-reduce"
-        without compression, and at least three sites. With False, they need `trust_peers`. A simulation
-        computes plain sums, and with True counts the bytes of masked ones. See docs/secure_sums.md.
+        without compression, and at least three sites. A simulation computes plain sums,
+        and with True counts the bytes of masked ones. See docs/secure_sums.md.
 
     Returns:
       The pair `(init, step)`.
