@@ -71,6 +71,13 @@ def disclosure_of_steps(config: Config, connection: Connection) -> Disclosure:
     return Disclosure("run", contents, obstacles, is_private=is_private)
 
 
+def private_flags(config: Config) -> list[str]:
+    """Returns the flags that make the steps of a run private."""
+    if config.dp_epsilon is not None:
+        return []
+    return ["--dp_epsilon=3", *["--lambda_d=0"] * bool(config.lambda_d)]
+
+
 def _smallest_batches(shards: Sequence[Sequence[int]], batch_size: int) -> np.ndarray:
     """Returns each site's smallest number of examples in a step; see `feeds.order_of_agent`."""
     sizes = np.concatenate(shards)

@@ -63,13 +63,15 @@ def _describe_group(entries: Sequence[Entry]) -> str:
     if not first.has_begun and first.subject != "check":
         title += ", which has not begun"
     size = f"{sum(entry.bytes for entry in entries):,}"
+    names = ", ".join(sorted({name for entry in entries for name in entry.messages}))
     if any(entry.unfinished for entry in entries):
-        size = f"at least {size}, because a process still runs or was killed"
+        size = f"at least {size}; a process is still running, or was killed"
+        names = f"at least {names}" if names else "not recorded yet"
     rows = {
         "site": [f"{first.site}, in {first.directory}"],
         "recipients": [", ".join(first.recipients)],
         "sent": [f"{name} ({protection})" for name, protection in first.protections.items()],
-        "messages": [", ".join(sorted({x for entry in entries for x in entry.messages})) or "none"],
+        "messages": [names or "none"],
         "bytes": [size],
         "privacy": [_describe_cost(first)],
     }
@@ -82,8 +84,8 @@ def _describe_group(entries: Sequence[Entry]) -> str:
 def _describe_cost(entry: Entry) -> str:
     if entry.is_exact:
         return "no guarantee"
-    if entry.cost is None:
+    if entry.spending is None:
         return "no cost"
-    (total,) = privacy.totals([entry.cost])
+    (total,) = privacy.totals([entry.spending])
     included = "; included in the epsilon of its run" * (entry.subject == "sum")
     return total.describe() + included

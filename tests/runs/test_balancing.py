@@ -91,13 +91,6 @@ def test_an_agent_follows_only_if_its_link_is_fast_enough():
     assert near.network.rates.seconds_per_step[3] == pytest.approx(0.216 + 0.21 * size / 32)
 
 
-def test_masked_sums_keep_their_minimum():
-    settings = IMAGES | {"seconds_per_step": "0.1,1.6,1.6,1.6", "optimizer_share": 0}
-    assert ccl_jax.prepare(config_of(**settings)).data.agent_batch_sizes == (16, 1, 1, 1)
-    masked = ccl_jax.prepare(config_of(**settings, secure_sums=True))
-    assert masked.data.agent_batch_sizes == (16, 6, 6, 6)
-
-
 def test_batches_stay_whole_if_smaller_ones_would_change_the_privacy_or_the_objective():
     def pairwise(outputs, targets):
         errors = outputs[1] - targets

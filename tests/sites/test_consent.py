@@ -272,8 +272,14 @@ def test_a_site_whose_guarantee_does_not_hold_refuses_and_keeps_the_reason(
     np.savez(path, **arrays)
     assert run("--dp_epsilon=3", "--dp_sample_rate=1", "--class_names=0,1") == {2}
     errors = capsys.readouterr().err
-    assert errors.count("no useful guarantee") >= 3 and "occurs 90 times" in errors
+    assert errors.count("without a useful privacy guarantee") >= 3 and "occurs 90 times" in errors
     assert received == [] and "90 times" not in str(sent)
+
+
+def test_a_check_lists_the_exact_sums_of_a_private_task(tmp_path, registries, capsys):
+    assert prepare_command(tmp_path, "task")("--check", "--dp_epsilon=3", "--trust_peers") == {0}
+    printed = capsys.readouterr().out
+    assert "gradients (consent, with masks)\n  exact statistics (consent, with masks)" in printed
 
 
 def test_a_check_reports_the_refusal_of_a_neighbour(tmp_path, capsys):
@@ -354,7 +360,7 @@ def test_an_exact_sum_is_neither_offered_nor_used_in_training_without_consent(tm
         ({}, {}, None),
         ({}, {"share_validation": True}, "send validation scores"),
         ({"secret": False}, {}, "remove its noise"),
-        ({"noise_multiplier": 0.0}, {}, "no useful guarantee"),
+        ({"noise_multiplier": 0.0}, {}, "without a useful privacy guarantee"),
     ],
 )
 def test_privacy_replaces_consent_only_if_it_covers_every_message(

@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import dataclasses
+import functools
 import shutil
 
 import dp_accounting
@@ -26,6 +27,7 @@ from tests.sites.test_consent import (
     train,
 )
 from tests.support import real_sites
+from tests.support.array_sites import Crash, crash_at
 
 pytestmark = pytest.mark.usefixtures("promotion_in_threads", "quick_redial", "one_device")
 
@@ -81,7 +83,7 @@ def test_runs_with_different_units_have_no_common_total():
     totals = privacy.totals([privacy.Spending(FULL_BATCHES, x) for x in ("image", "patient")])
     assert [x.epsilon for x in totals] == pytest.approx([gaussian_epsilon(12)] * 2)
     mixed = ledger.Balance("2000-01-01", None, totals)
-    assert mixed.exceeds(100) and "no guarantee covers all of them" in mixed.describe()
+    assert mixed.epsilon == np.inf and "no guarantee covers all of them" in mixed.describe()
 
 
 def test_private_runs_add_up_until_the_limit_refuses_one(tmp_path, capsys):
@@ -106,12 +108,34 @@ def test_an_extended_run_counts_once_and_a_restored_backup_counts_again(tmp_path
     shutil.copytree(run, backup)
     assert_trained(train_privately(run, dp_total_epsilon=gaussian_epsilon(12) + 1e-6))
     assert balance().totals[0].epsilon == pytest.approx(gaussian_epsilon(12))
-    shutil.rmtree(run)
-    backup.rename(run)
-    assert_trained(train_privately(run))
+
+    def restore(**options):
+        shutil.rmtree(run)
+        shutil.copytree(backup, run)
+        return train_privately(run, **options)
+
+    assert_refused(restore(dp_total_epsilon=4.0), "would exceed")
+    assert balance().epsilon == pytest.approx(gaussian_epsilon(12))
+    (stated,) = restore()[0].summary["privacy_total"]["totals"]
     (entry,) = entries()
     assert 14 <= entry.private_steps <= 20  # A restart takes up to three steps without data.
-    assert balance().totals[0].epsilon == pytest.approx(gaussian_epsilon(entry.private_steps))
+    assert stated["epsilon"] == pytest.approx(gaussian_epsilon(entry.private_steps))
+
+
+def test_a_site_that_has_lost_its_directory_rejoins_within_its_limit(tmp_path):
+    step = private_step(3)
+
+    def at_site(number, **place):
+        options = {"dp_total_epsilon": 4.0, "progress": False, "devices": 1, **place}
+        call = functools.partial(ccl_jax.train_at_site, step, np.zeros(13, "f"), table(number))
+        if number == 0:
+            with pytest.raises(Crash):
+                call(on_step=crash_at(4), **options)
+            shutil.rmtree(place["workdir"])
+        return call(**options)
+
+    assert_trained(at_sites(tmp_path, 3, at_site))
+    assert len(entries()) == 1 and balance().epsilon == pytest.approx(gaussian_epsilon(12))
 
 
 def test_the_entry_is_on_the_disk_before_the_first_message(tmp_path, monkeypatch):
@@ -148,19 +172,19 @@ def test_an_exact_sum_ends_the_guarantee_of_its_ledger_only(tmp_path, capsys):
         return at_sites(tmp_path, 3, at_site)
 
     assert_trained(train_privately(tmp_path / "first"))
-    assert_refused(add("refused", dp_total_epsilon=10), "would exceed")
+    assert_refused(add("refused", dp_total_epsilon=10), "because it has no privacy guarantee")
     assert add("elsewhere", ledger=tmp_path / "other.jsonl") == [3, 3, 3]
-    assert not balance().exceeds(4)
+    assert balance().epsilon == pytest.approx(gaussian_epsilon(12))
     assert add("mean") == add("variance") == [3, 3, 3]
-    assert_refused(train_privately(tmp_path / "second", dp_total_epsilon=99), "no guarantee")
+    assert_refused(train_privately(tmp_path / "second", dp_total_epsilon=99), "another `ledger`")
 
     capsys.readouterr()
     assert site.main(["site", "--show_ledger", "--name=a"]) == 0
-    run, sums, last = capsys.readouterr().out.split("\n\n")[1:]
+    run, sums, refused, last = capsys.readouterr().out.split("\n\n")[1:]
     assert "gradients (differential privacy, with masks)" in run and "recipients  b, c" in run
     assert f"epsilon {np.ceil(100 * gaussian_epsilon(12)) / 100:g} at delta 1e-05" in run
     assert "sums mean, variance" in sums and "exact statistics (consent, with masks)" in sums
-    assert "no guarantee" in last
+    assert "which has not begun" in refused and "no guarantee" in last
 
 
 def test_the_noisy_statistics_of_a_task_count_once(tmp_path, registries, capsys):
@@ -176,7 +200,7 @@ def test_the_noisy_statistics_of_a_task_count_once(tmp_path, registries, capsys)
     assert run(*flags, "--dp_epsilon=4", "--dp_total_epsilon=3") == {2}
     assert entries() == []
     assert run(*flags, "--dp_total_epsilon=3", "--check") == {0}
-    assert "would state: Total since" in capsys.readouterr().out
+    assert "would then state: Total since" in capsys.readouterr().out
     assert run(*flags, "--dp_total_epsilon=3") == {0}
     (found,) = balance().totals
     assert found.runs == 1 and found.epsilon == pytest.approx(3, abs=0.01)
@@ -189,7 +213,7 @@ def test_the_noisy_statistics_of_a_task_count_once(tmp_path, registries, capsys)
 def test_a_check_records_the_class_names_that_it_sends(tmp_path):
     run = prepare_command(tmp_path, "images")
     assert run("--check", "--dp_epsilon=3", "--class_names=0,1") == {0}
-    assert not balance().exceeds(0)
+    assert balance().epsilon == 0
     assert run("--check", "--trust_peers") == {0}
     assert list(balance().exact.protections)[1:] == ["class names"]
 

@@ -60,6 +60,9 @@ def of_run(
     stated = privacy.guarantee_of_task(taken, taken.epsilon(), 1, copies, _ASSUMPTION)
     if stored_sums.texts(directory, with_exact=True):
         stated = privacy.not_private(stated, privacy.EXACT_SUMS)
+        sent = sent._replace(
+            remedy="replace sum_over_sites by public constants, in a new --workdir"
+        )
     return sent.with_guarantee(stated, privacy.Spending(taken, stated.unit, copies)), stated
 
 

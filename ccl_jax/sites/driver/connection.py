@@ -17,7 +17,9 @@ from ccl_jax.sites.driver import ledger as ledgers
 
 PATIENCE_SECONDS = 60.0
 
-_TOTAL_EPSILON = ranges.Range("a number > 0, or inf for no limit", lambda x: x > 0)
+_TOTAL_EPSILON = ranges.Range(
+    "a number > 0, or inf for no limit", lambda x: x is not True and x > 0
+)
 
 
 @dataclasses.dataclass(frozen=True)

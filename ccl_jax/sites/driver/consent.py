@@ -5,6 +5,7 @@ consents. Masks are used wherever they work, but do not replace consent, because
 reveal single examples. Each site decides for itself, and a run takes place only if none refuses.
 """
 
+import math
 from collections.abc import Iterable, Sequence
 
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -15,7 +16,6 @@ from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.training import secure_sums
 from ccl_jax.training.secure_sums import Obstacle
 
-PRIVATE_FLAG = "--dp_epsilon=3"
 CLASSES_FLAG = "--class_names=NAME1,NAME2"
 
 _CONSENT = "accept this risk with --trust_peers at every site"
@@ -28,9 +28,10 @@ def refusal(planned: Disclosure, has_begun: bool) -> Refusal:
         masks = f", and without masks because of {_listed(x.cause for x in planned.obstacles)}"
     elif any(content.is_masked for content in planned.exact):
         masks = "; masks hide each site's part of a sum, but not the total"
+    protection = "a useful privacy guarantee" if planned.statement else "differential privacy"
     problem = (
         f"This {planned.subject} would send {_listed(x.name for x in planned.exact)} without "
-        f"differential privacy{masks}. The other sites could recover "
+        f"{protection}{masks}. The other sites could recover "
         f"{_listed(x.risk for x in planned.exact)}."
     )
     ways = f"To continue, either {planned.remedy}; or {_CONSENT}."
@@ -42,14 +43,20 @@ def refusal(planned: Disclosure, has_begun: bool) -> Refusal:
     return Refusal(f"{problem} {ways}", local=planned.statement)
 
 
-def refusal_of_total(planned: Disclosure, limit: float, local: str) -> Refusal:
-    """Returns the refusal of a site whose ledger would exceed its --dp_total_epsilon."""
-    remedy = planned.remedy if planned.exact else "choose a smaller epsilon at every site"
-    return Refusal(
-        f"This {planned.subject} would exceed the site's limit of --dp_total_epsilon={limit:g}. To "
-        f"continue, either {remedy}, if the limit then suffices; or raise the limit, which inf removes.",
-        local,
+def refusal_of_total(planned: Disclosure, limit: float, total: float, local: str) -> Refusal:
+    """Returns the refusal of a site whose ledger would have a `total` above its --dp_total_epsilon."""
+    problem = (
+        f"This {planned.subject} would exceed the site's limit of --dp_total_epsilon={limit:g}"
     )
+    without_limit = "or remove the limit with --dp_total_epsilon=inf"
+    if planned.exact:
+        cause, ways = ", because it has no privacy guarantee", f"{planned.remedy}; {without_limit}"
+    elif total == math.inf:
+        cause = ", because no guarantee would cover all entries of its ledger"
+        ways = f"pass another --ledger, if these are other patients; {without_limit}"
+    else:
+        cause, ways = "", "start a run with a smaller epsilon at every site; or raise the limit"
+    return Refusal(f"{problem}{cause}. To continue, either {ways}.", local)
 
 
 def remedy_of(flags: Sequence[str]) -> str:

@@ -87,11 +87,9 @@ class Disclosure(NamedTuple):
         """Adds the cost of a private run. Without a useful guarantee, all messages need consent."""
         if guarantee is None or (guarantee.private and guarantee.epsilon <= LARGEST_EPSILON):
             return self._replace(spending=spending)
-        risk = "facts about single records, because the run has no useful guarantee"
         return self._replace(
-            contents=[x._replace(risk=x.risk or risk) for x in self.contents],
-            remedy=self.remedy
-            or "remove the cause that the refusing site's privacy statement names",
+            contents=[x._replace(risk=x.risk or _TRAINING_EXAMPLES) for x in self.contents],
+            remedy=self.remedy or "remove the cause, which the privacy statement names",
             statement=guarantee.statement,
         )
 

@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import datetime
 import json
+import math
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -66,14 +67,6 @@ class Entry(NamedTuple):
         """Identifies the entry within a ledger."""
         return self.site, self.id
 
-    @property
-    def cost(self) -> privacy.Spending | None:
-        """The `spending`, with any steps that were repeated after all sites had restored a backup."""
-        if self.spending is None or self.private_steps <= self.spending.mechanism.steps:
-            return self.spending
-        mechanism = dataclasses.replace(self.spending.mechanism, steps=self.private_steps)
-        return self.spending._replace(mechanism=mechanism)
-
 
 Entries = dict[tuple[str, str], Entry]
 
@@ -91,10 +84,12 @@ class Balance(NamedTuple):
     exact: Entry | None
     totals: list[privacy.Total]
 
-    def exceeds(self, epsilon: float) -> bool:
-        """Whether there is no guarantee with this epsilon for all entries together."""
-        is_unbounded = self.exact is not None or len(self.totals) > 1
-        return is_unbounded or any(total.epsilon > epsilon for total in self.totals)
+    @property
+    def epsilon(self) -> float:
+        """The epsilon of all entries together, which is infinite if no guarantee covers them."""
+        if self.exact is not None or len(self.totals) > 1:
+            return math.inf
+        return self.totals[0].epsilon if self.totals else 0.0
 
     def describe(self) -> str:
         """Returns the total in words."""
@@ -127,7 +122,7 @@ def balance(entries: Entries) -> Balance:
         return Balance(since, exact, [])
     runs, sums = {}, {}
     for entry in entries.values():
-        if (cost := entry.cost) is not None and entry.subject == "sum":
+        if (cost := entry.spending) is not None and entry.subject == "sum":
             sums[cost.statistics] = cost  # It includes the earlier statistics of the same run.
         elif cost is not None:
             runs[entry.id] = cost

@@ -89,7 +89,7 @@ class Site:
     ) -> None:
         connection = dataclasses.replace(connection, secure_sums=disclosure.is_masked)
         run_id = "" if record is None else frames.checksum(record.roster)
-        self.recording = Recording(connection, directory.path, id=run_id)
+        self.recording = Recording(connection, directory.path, id=run_id, note=log.note)
         self.connection, self.directory, self._log = connection, directory, log
         self._record, self._call = record, call
         # A later call must be able to open this run again, without keeping its messages in memory.
@@ -126,9 +126,9 @@ class Site:
 
     def declare(self, disclosure: Disclosure) -> None:
         """Completes the disclosure once all sites are known. Raises Refusal if the site objects."""
-        if (refusal := self.recording.refusal(disclosure)) is not None:
-            raise refusal
         self._set_disclosure(disclosure)
+        if (refusal := self.recording.refusal(disclosure, self._roster.run_id)) is not None:
+            raise refusal
 
     @contextlib.contextmanager
     def joined(self, own: OwnData, prepare: Callable[[Entries], Task]) -> Iterator[Any]:
@@ -145,7 +145,9 @@ class Site:
         diagnosis.check_proxy(self.node, has_begun=self._record is not None)
         permissions.protect(self.directory.path)
         self._log_start()
-        if (refusal := self.recording.refusal(self.disclosure)) is not None:
+        # A site without a record may be rejoining a run, whose cost its ledger already has.
+        known = self._without_cost if self._record is None else self.disclosure
+        if (refusal := self.recording.refusal(known)) is not None:
             departure.refuse(self.node, self.neighbors, refusal)
         with (
             self.recording.open(self.disclosure),
@@ -159,7 +161,7 @@ class Site:
                 task = prepare(self._record.roster)
                 self._check_min_sites(task)
             with self._announcing_errors():
-                self._record_beginning()
+                self.recording.begin(self._roster.run_id or "", self.disclosure)
             if self.connection.balances:
                 with self._announcing_errors():
                     self._balance(task)
@@ -208,7 +210,7 @@ class Site:
     def finish_again(self, summary: Summary) -> Summary:
         """Completes the wait of a finished site if it was cut short; otherwise it stays offline."""
         self._record_result()
-        if _UNCONFIRMED in summary or self.recording.refusal(self._of_result) is not None:
+        if _UNCONFIRMED in summary or self.recording.refusal(self._without_cost) is not None:
             return summary
         if (result := self._read_result(summary)) is None:
             return summary
@@ -224,7 +226,7 @@ class Site:
                 f"{path} holds no finished run, so there is no result to serve. Pass the "
                 "--workdir of a finished run, or remove --serve to continue training."
             )
-        if (refusal := self.recording.refusal(self._of_result)) is not None:
+        if (refusal := self.recording.refusal(self._without_cost)) is not None:
             raise refusal.at_this_site()
         if (result := self._read_result(summary)) is None:
             raise ValueError(
@@ -295,17 +297,9 @@ class Site:
         open_gate(self.node, self.connection, disclosure)
 
     @property
-    def _of_result(self) -> Disclosure:
-        """Handing over a finished run's result spends no further privacy."""
+    def _without_cost(self) -> Disclosure:
+        """The disclosure without its privacy cost, as for handing over the result of a finished run."""
         return self.disclosure._replace(spending=None)
-
-    def _record_beginning(self) -> None:
-        """Completes the ledger's entry before the first message, and states a private run's total."""
-        self.recording.begin(self._roster.run_id or "", self.disclosure)
-        if self.disclosure.is_private:
-            balance = self.recording.balance_after(self.disclosure)
-            self._log.note(f"{balance.describe()} The ledger is {self.connection.ledger}.")
-            self.recording.summary["privacy_total"] = balance.to_json()
 
     def _wait_for_start(self, prepare: Callable[[Entries], Task]) -> Task:
         own, roster, note = self._own, self._roster, self._log.note
@@ -316,6 +310,7 @@ class Site:
             own.check_joined(entries)
             with self._announcing_errors():
                 task = prepare(entries)
+                self.declare(self.disclosure)
                 if not roster.agreed and any(entry.get("balances") for entry in entries):
                     speed = balancing.measure(task)
                     own.entry = own.entry | {"speed": speed._asdict()}
@@ -383,7 +378,7 @@ class Site:
         self._start_after_end(summary)
         with signals.stop_signals() as stop:
             ending = self._ending(result, stop, self._log.note)
-            with self.recording.open(self._of_result), self.node:
+            with self.recording.open(self._without_cost), self.node:
                 yield ending
 
     def _start_after_end(self, summary: Summary) -> None:

@@ -39,7 +39,7 @@ def check(
     prepare: Callable[[Entries], Mapping[str, Any]],
     all_have_data: bool = False,
 ) -> Findings:
-    """Prints the run's messages, and tests the links. If all sites are known, it prepares the run.
+    """Tests the links, prepares the run if all sites are known, and prints what the run would send.
 
     Args:
       site: The site, which only tells its neighbours so if it would refuse the run.
@@ -50,10 +50,24 @@ def check(
     Raises:
       ValueError: For a problem that does not concern one link.
     """
+    findings = _rehearse(site, own, prepare, all_have_data)
+    hosts.tell(site.disclosure.describe(site.connection.others))
+    is_built = len(findings.facts) == len(site.connection.entries)
+    if is_built and findings.refusal is None:
+        balance = site.recording.balance_after(site.disclosure)
+        hosts.tell(f"The ledger {site.connection.ledger} would then state: {balance.describe()}")
+    return findings
+
+
+def _rehearse(
+    site: Site,
+    own: OwnData | None,
+    prepare: Callable[[Entries], Mapping[str, Any]],
+    all_have_data: bool,
+) -> Findings:
     connection, process = site.connection, site.node.process
     for warning in connection.certificate_warnings():
         SiteLog(None).note(warning)
-    hosts.tell(site.disclosure.describe(connection.others))
     roster, process.is_check = process.roster, True
     if (refusal := site.recording.refusal(site.disclosure)) is not None:
         process.depart(failures.of_refusal(process.name, str(refusal)))
@@ -69,6 +83,11 @@ def check(
     sent = site.disclosure._replace(subject="check")
     if own is None and is_new:
         sent = sent._replace(contents=[])
+    if early := [content.name for content in sent.exact if content.is_early]:
+        hosts.tell(
+            f"With --trust_peers, this check itself sends {' and '.join(early)}, so the total of the "
+            'ledger becomes "no guarantee".'
+        )
     with recording.open(sent), site.node:
         problems = diagnosis.check(site.node, connection.patience_seconds)
         refusals = [x[REFUSAL] for x in process.peer_settings.values() if REFUSAL in x]
@@ -97,8 +116,6 @@ def check(
     for name, settings in process.peer_settings.items():
         if name in problems:
             problems[name] = comparison.describe_difference(process.name, chosen, name, settings)
-    balance = site.recording.balance_after(site.disclosure)
-    hosts.tell(f"After this run, the ledger {connection.ledger} would state: {balance.describe()}")
     return Findings(problems, facts)
 
 

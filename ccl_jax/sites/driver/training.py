@@ -182,7 +182,7 @@ class Driver:
         self._neighbors.begin_step(position.step)
         is_new = self._released.release(position.step)
         if task.is_private and is_new:
-            self._recording.private_steps += 1
+            self._recording.add_private_step(remaining=task.steps - position.step)
         elif task.is_private:
             item = privacy.without_data(item)
         state, metrics = self._protocol.take_step(item)

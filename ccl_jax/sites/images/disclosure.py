@@ -31,7 +31,7 @@ def sums_class_counts(config: Config) -> bool:
 def of_run(config: Config, connection: Connection) -> Disclosure:
     """Returns the messages of a real site's run; `agents` counts those of all sites."""
     steps = defaults.disclosure_of_steps(config, connection)
-    flags = [consent.PRIVATE_FLAG] * (config.dp_epsilon is None)
+    flags = defaults.private_flags(config)
     flags += [consent.CLASSES_FLAG] * (config.class_names is None)
     flags += ["--nodp_share_scores"] * config.dp_share_scores
     return steps._replace(

@@ -75,7 +75,7 @@ def check(
         record=None,
         is_valid_facts=_is_valid_facts,
         has_common_state=False,
-        disclosure=messages.of_check(),
+        disclosure=messages.of_check(dataset),
     )
     own = run_identity.OwnData("", facts, {}, connection)
     findings = rehearsal.check(site, own, prepare, all_have_data=True)

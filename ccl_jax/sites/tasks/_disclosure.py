@@ -43,10 +43,20 @@ class Messages:
             remedy += ", and remove --early_stopping"
         self.planned = steps._replace(contents=contents, remedy=remedy)
 
-    def of_check(self) -> Disclosure:
+    def of_run(self, dataset: tasks.TaskDataset) -> Disclosure:
+        """Adds any exact sums of a private task, which are known only once its function has run."""
+        if not self._is_private or len(dataset.sums) <= len(dataset.means):
+            return self.planned
+        statistics = disclosure.of_statistics(self._is_masked, is_private=False)
+        contents = [*self.planned.contents, statistics]
+        return self.planned._replace(contents=contents, remedy=_WITHOUT_SUMS)
+
+    def of_check(self, dataset: tasks.TaskDataset) -> Disclosure:
         """A check compares the tables on connecting, instead of in a sum."""
-        contents = [x._replace(is_early=x == _COLUMNS) for x in self.planned.contents]
-        return self.planned._replace(contents=contents)
+        planned = self.of_run(dataset)
+        return planned._replace(
+            contents=[x._replace(is_early=x == _COLUMNS) for x in planned.contents]
+        )
 
     def with_guarantee(self, planned: Disclosure, data: Data) -> Disclosure:
         """Completes the messages of a run that has been built."""
@@ -95,7 +105,7 @@ class Messages:
         if not dataset.has_schema:
             return self.unit(dataset.train.groups is not None)
         unit = self.unit(dataset.group is not None)
-        return f"group of {dataset.group}" if unit == privacy.GROUP else unit
+        return f"group ({dataset.group})" if unit == privacy.GROUP else unit
 
     def _of_reading(self) -> list[Content]:
         """Returns the contents of the sums that the task's function is expected to compute."""
@@ -111,7 +121,7 @@ class Messages:
 
     def _remedy(self) -> str:
         contents = self._of_reading()
-        flags = [consent.PRIVATE_FLAG] * (not self._is_private)
+        flags = defaults.private_flags(self._config)
         flags += ["--schema=FILE"] * (_COLUMNS in contents)
         flags += [consent.CLASSES_FLAG] * (disclosure.CLASS_NAMES in contents)
         # Only built-in tasks take `place`, and they need no exact sums in a private run.

@@ -144,7 +144,7 @@ def train(
         _check_examples(run, fitter.task.dataset)
     else:
         _write_description(fitter, connection)
-    sent = messages.with_guarantee(messages.planned, run.data)
+    sent = messages.with_guarantee(messages.of_run(dataset), run.data)
     params, model_state = fitter.initial_variables()
     config = config.replace(weights=run.config.weights, gossip_rate=run.config.gossip_rate)
     with jax.enable_x64(False), preparation.precision(config):
