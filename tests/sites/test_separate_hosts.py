@@ -34,7 +34,14 @@ pytestmark = [pytest.mark.slow, needs_hosts]
 
 PORT = 9911
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
-DIGITS = (GOSSIP, "--dataset=npz", "--model=digits-cnn", "--batch_size=16", "--nofigures")
+DIGITS = (
+    GOSSIP,
+    "--dataset=npz",
+    "--model=digits-cnn",
+    "--batch_size=16",
+    "--eval_every=1",  # The scores of every epoch are compared with the simulation.
+    "--nofigures",
+)
 # Equality with the simulation does not depend on the model, and this one halves the time of a site.
 SMALL_MODEL = "--model=mlp"
 # These runs take many steps, so optimized code saves more time than its compilation costs.
