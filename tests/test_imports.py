@@ -68,6 +68,19 @@ def test_each_layer_of_sites_imports_only_the_layers_below_it():
     assert not [x for x in imported_by("images") if x.startswith("sites.arrays")]
 
 
+def test_the_trainer_imports_no_adapter_and_never_asks_for_the_kind_of_data():
+    entries = ["trainer", "fitting", "loading", "preparation.building"]
+    reached = {f"ccl_jax.runs.{name}" for name in entries}
+    while new := set().union(*map(imports_of, reached)) - reached:
+        reached |= new
+    assert [module for module in reached if ".adapters" in module] == []
+    names = "trainer|fitting|loading|loaded_run|results|personal|problem|preparation"
+    trainer = [module for module in FILES if re.match(rf"ccl_jax\.runs\.({names})", module)]
+    asks = re.compile(r"\.task\b|isinstance\([\w.]*(problem|dataset)")
+    assert len(trainer) > 20
+    assert [module for module in trainer if asks.search(FILES[module].read_text())] == []
+
+
 def test_private_modules_stay_inside_their_package():
     def is_visible(module, importer):
         package, separator, _ = module.replace("._core", ".core").rpartition("._")

@@ -4,7 +4,8 @@ datasets, registry, fetch      datasets by name, and their downloads
 sets/                          the built-in datasets, and the readers of a user's files
 dataset, images, dicom         datasets in memory or on disk, and the decoding of image files
 partition, heterogeneity       the division of the samples among the agents
-grouped_splits, private_split  the choice of test images
+examples, image_readers        the examples of a run, of any kind and of a dataset of images
+splits, copies                 the choice of test examples, and the copies of an example
 feeds, augment                 batches and their augmentation
 """
 

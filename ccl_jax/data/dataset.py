@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 import numpy as np
 
-from ccl_jax._core.randomness import Stream, generator
 from ccl_jax.data.missing_values import refuse_masked
 
 IMAGE, PATIENT = "image", "patient"
@@ -345,90 +344,6 @@ def is_grouped_by_user(dataset: Dataset | StreamedDataset) -> bool:
     """Whether the groups of the training images are their users, because no patients are known."""
     groups, users = dataset.train_groups, dataset.users
     return groups is not None and users is not None and np.array_equal(groups, users.astype(str))
-
-
-def hold_out(
-    dataset: AnyDataset, fraction: float, seed: int, *, keep_users: bool = False
-) -> AnyDataset:
-    """Holds out a fraction of the training images at random, which takes the place of the test images.
-
-    For choosing settings: what is chosen on the part that was held out has not seen the test set.
-    If the images have groups, the fraction is one of whole groups. With `keep_users`, every user or site
-    keeps at least one image or group for training, unless the users themselves are the groups.
-    """
-    unit, unit_of_image = "training images", np.arange(len(dataset.train_labels))
-    if dataset.train_groups is not None:
-        unit, unit_of_image = "groups", np.unique(dataset.train_groups, return_inverse=True)[1]
-    size = int(unit_of_image.max()) + 1
-    held = round(fraction * size)
-    if not 0 < held < size:
-        raise ValueError(
-            f"{dataset.name}: holding out {fraction} of {size} {unit} leaves {size - held} for "
-            f"training and {held} for evaluation. Choose a --validation fraction that leaves at "
-            "least 1 for each."
-        )
-    is_held = np.isin(unit_of_image, generator(Stream.HOLD_OUT, seed).permutation(size)[:held])
-    if keep_users and dataset.users is not None and not is_grouped_by_user(dataset):
-        users, first_image = np.unique(dataset.users, return_index=True)
-        is_lost = ~np.isin(users, dataset.users[~is_held])
-        is_held &= ~np.isin(unit_of_image, unit_of_image[first_image[is_lost]])
-        if not is_held.any():
-            raise ValueError(
-                f"{dataset.name}: --validation={fraction:g} holds out none of the {size} {unit}, "
-                "because every user or site keeps at least one. Increase the fraction."
-            )
-    return dataset.select(np.flatnonzero(~is_held), np.flatnonzero(is_held))
-
-
-TEST_PART = 0.2
-"""The part of every class that is held out for testing, of a set that has no test images."""
-
-TEST_SEED = 0
-"""Seed of the choice; always the same, so that all runs are tested on the same images."""
-
-
-def drawn_for_test(labels: np.ndarray) -> np.ndarray:
-    """`[n]` bool: which images of labels `[n]` are for testing, at least one of each class with two."""
-    chosen = np.zeros(len(labels), bool)
-    for label in np.unique(labels):
-        members = np.flatnonzero(labels == label)
-        order = generator(Stream.HOLD_OUT, TEST_SEED, int(label)).permutation(members)
-        number = max(1, round(TEST_PART * len(members)))
-        chosen[order[: number if len(members) > 1 else 0]] = True
-    if not chosen.any():
-        raise ValueError(
-            f"there are no test images, and none can be held out because each of the {len(labels)} "
-            "training images has a different class. Check the labels, or add images."
-        )
-    return chosen
-
-
-def no_test_images_note(place: object, by_group: bool = False) -> str:
-    """What to tell a user whose set, at `place`, was divided by `drawn_for_test`."""
-    share = "the patients or users of each class are" if by_group else "each class is"
-    return (
-        f"{place} has no test images, so {TEST_PART:.0%} of {share} held out for testing "
-        f"(with seed {TEST_SEED}, the same in every run)."
-    )
-
-
-def take(dataset: AnyDataset, size: int, seed: int) -> AnyDataset:
-    """A random part of the training images, so many of them; the test images stay."""
-    there, images = len(dataset.train_labels), f"training images of {dataset.name}"
-    return dataset.select(_drawn("--train_samples", images, size, there, seed))
-
-
-def take_test(dataset: AnyDataset, size: int) -> AnyDataset:
-    """A random part of the test images, the same in every run; the training images stay."""
-    there, images = len(dataset.test_labels), f"test or validation images of {dataset.name}"
-    return dataset.select_test(_drawn("--test_samples", images, size, there, TEST_SEED, 1))
-
-
-def _drawn(flag: str, images: str, size: int, there: int, *seed: int) -> np.ndarray:
-    """Positions of so many of the images that are there, in order."""
-    if not 1 <= size <= there:
-        raise ValueError(f"{flag} must be 1 to {there}, the number of {images}, got {size}.")
-    return np.sort(generator(Stream.TAKE, *seed).permutation(there)[:size])
 
 
 def renumber(dataset: AnyDataset) -> AnyDataset:

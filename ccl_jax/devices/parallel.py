@@ -233,14 +233,16 @@ class Plan:
 
     def replicate(self, tree: PyTree) -> PyTree:
         """Gives every device a copy; virtual ones of a CPU share it."""
-        if self.devices == 1:
-            return tree
+        return tree if self.devices == 1 else self.copy_to_all(tree)
+
+    def copy_to_all(self, tree: PyTree) -> PyTree:
+        """Like `replicate`, but also puts the arrays on a mesh of one device."""
         return jax.tree.map(lambda x: self._place(x, PartitionSpec()), tree)
 
     def on_mesh(self, tree: PyTree) -> PyTree:
         """Stacked leaves where the mesh has them, also if it is of one device; copies what must move."""
         if hosts.count() > 1:
-            return tree  # Nothing else can have been put there.
+            return jax.tree.map(lambda x: self._place(x, PartitionSpec(AXIS)), tree)
         return jax.device_put(tree, NamedSharding(self.mesh, PartitionSpec(AXIS)))
 
     def each(self, values: np.ndarray) -> jax.Array:

@@ -24,7 +24,6 @@ from ccl_jax.privacy._settings import PrivacySettings, check_settings
 # isort: split
 # For other packages of this project.
 from ccl_jax.privacy._clipping import noisy_mean
-from ccl_jax.privacy._copies import most_copies, records_of
 from ccl_jax.privacy._guarantee import (
     EXACT_SUMS,
     EXAMPLE,
@@ -32,8 +31,8 @@ from ccl_jax.privacy._guarantee import (
     INITIALIZED_FROM_DATA,
     STORED_STATISTICS,
     UNPROTECTED_START,
+    Terms,
     after,
-    guarantee_of_task,
     not_private,
 )
 from ccl_jax.privacy._mechanism import (

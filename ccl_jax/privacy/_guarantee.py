@@ -1,11 +1,10 @@
-"""The privacy statement of a run, computed from its mechanism and from who holds which images."""
+"""The privacy statement of a run, computed from its mechanism and from who holds which examples."""
 
 import dataclasses
 import math
-from collections.abc import Collection
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from ccl_jax.data.dataset import IMAGE, PATIENT
+from ccl_jax.data.dataset import IMAGE
 from ccl_jax.privacy import _accounting
 from ccl_jax.privacy._mechanism import Mechanism, assumption, epsilon_if_all_collude
 from ccl_jax.privacy._settings import LARGEST_EPSILON
@@ -43,57 +42,37 @@ class Guarantee(NamedTuple):
     epsilon_if_all_collude: float | None = None
 
 
-def guarantee(
-    mechanism: Mechanism,
-    budget: float,
-    units: Collection[str],
-    agents: int,
-    copies: int,
-    scope: str = "",
-) -> Guarantee:
-    """Computes the guarantee of a run.
+class Terms(NamedTuple):
+    """What a guarantee depends on besides the mechanism, and how it is worded.
 
-    Args:
-      mechanism: The mechanism that every agent runs.
-      budget: The epsilon for which it was calibrated.
-      units: What the groups of training images are known to be.
-      agents: The largest number of agents that hold images of one group.
-      copies: The largest number of identical images, or of protected groups that share an image.
-      scope: A sentence on what this process cannot know about the groups.
+    Attributes:
+      unit: What is protected.
+      fix_for_copies: The advice if there are copies.
+      remarks: Further sentences of the statement.
+      copies: The largest number of copies of an example, or of protected groups that share one.
+      agents: The largest number of agents that hold examples of one protected group.
+      gaps: The reasons why the model is not private although its steps are.
+      advice: Notes on how to protect people better.
     """
-    fix = "Remove the copies."
-    if mechanism.group_size is None:
-        return _bounded(mechanism, budget, IMAGE, 1, copies, fix)
-    remark = ""
-    if set(units) != {PATIENT}:
-        remark = (
-            f"The patients of {'some' if PATIENT in units else 'the'} images are unknown, and their "
-            "guarantee can be much weaker."
-        )
-    unit = " or ".join(sorted(units, key=lambda each: (each != PATIENT, each)))
-    return _bounded(mechanism, budget, unit, agents, copies, fix, remark, scope)
+
+    unit: str
+    fix_for_copies: str
+    remarks: tuple[str, ...] = ()
+    copies: int = 1
+    agents: int = 1
+    gaps: tuple[str, ...] = ()
+    advice: tuple[str, ...] = ()
+
+    @classmethod
+    def of_task(cls, protects_groups: bool, *remarks: str, **others: Any) -> "Terms":
+        """Returns the terms for the examples or the groups of a task."""
+        fix = "Remove the copies, or pass groups that tell which examples belong to one person."
+        return cls(GROUP if protects_groups else EXAMPLE, fix, remarks, **others)
 
 
-def guarantee_of_task(
-    mechanism: Mechanism, budget: float, agents: int, copies: int, *remarks: str
-) -> Guarantee:
-    """Like `guarantee`, for the examples or the groups of a task, with further sentences."""
-    fix = "Remove the copies, or pass groups that tell which examples belong to one person."
-    if mechanism.group_size is None:
-        return _bounded(mechanism, budget, EXAMPLE, 1, copies, fix, *remarks)
-    return _bounded(mechanism, budget, GROUP, agents, copies, fix, *remarks)
-
-
-def _bounded(
-    mechanism: Mechanism,
-    budget: float,
-    unit: str,
-    agents: int,
-    copies: int,
-    fix_for_copies: str,
-    *remarks: str,
-) -> Guarantee:
-    """Returns the guarantee of a unit that several agents hold, or that occurs several times."""
+def guarantee(mechanism: Mechanism, budget: float, terms: Terms) -> Guarantee:
+    """Computes the guarantee of a run, whose mechanism was calibrated for the epsilon `budget`."""
+    unit, fix_for_copies, remarks, copies, agents, *_ = terms
     # Agents sample and add noise independently, so their steps compose like those of one agent.
     steps = agents * (mechanism.steps + mechanism.centring_steps)
     statistics = mechanism.statistics_noise / math.sqrt(agents)

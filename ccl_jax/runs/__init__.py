@@ -1,12 +1,15 @@
 """The trainer: from a `Config` to trained models and a run directory.
 
+api                               `train`, `prepare` and `load_run`, which choose an adapter
+problem, adapters/                what the trainer knows about data, and the kinds of data
 config, preparation/              the settings, and the `Run` that is built from them
-trainer                           `train` and `execute`
-fitting, image_fitter             connect a run to the training loop
+trainer, fitting                  `execute`, and the connection to the training loop
 sweep, pool                       train several seeds or methods
 checkpoints, storage/             the files of a run, and their formats
-summary, reporting/, trackers/    results, progress and figures
-loading, warm_start               use the models of a stored run
+results, summary                  the results of a run, and tables of several
+reporting/, trackers/             progress and figures
+personal, alone                   personal models, and a site's model without the others
+loading, loaded_run, warm_start   use the models of a stored run
 """
 
 from typing import TYPE_CHECKING
@@ -15,11 +18,12 @@ from ccl_jax._core import lazy
 
 if TYPE_CHECKING:
     from ccl_jax.runs._result import TrainResult
+    from ccl_jax.runs.api import load_run, prepare, train
     from ccl_jax.runs.config import Config
-    from ccl_jax.runs.loading import LoadedRun, load_run
-    from ccl_jax.runs.preparation import Run, prepare
+    from ccl_jax.runs.loaded_run import LoadedRun
+    from ccl_jax.runs.preparation import Run
     from ccl_jax.runs.sweep import train_seeds
-    from ccl_jax.runs.trainer import execute, train
+    from ccl_jax.runs.trainer import execute
 
 __all__ = [
     "Config",
@@ -36,13 +40,13 @@ __all__ = [
 # Sites use the storage of runs without the trainer and `Config`.
 _HOMES = {
     "Config": "config",
-    "LoadedRun": "loading",
+    "LoadedRun": "loaded_run",
     "Run": "preparation",
     "TrainResult": "_result",
     "execute": "trainer",
-    "load_run": "loading",
-    "prepare": "preparation",
-    "train": "trainer",
+    "load_run": "api",
+    "prepare": "api",
+    "train": "api",
     "train_seeds": "sweep",
 }
 lazy.attach(__name__, {name: f"{__name__}.{module}" for name, module in _HOMES.items()})

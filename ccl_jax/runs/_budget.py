@@ -21,7 +21,7 @@ import jax.numpy as jnp
 from ccl_jax._core.constants import Jit
 from ccl_jax.network import Clock, Traffic
 from ccl_jax.runs.fitting import Fitter
-from ccl_jax.runs.preparation import Run, building
+from ccl_jax.runs.preparation import Run, building, first_exact_step
 
 _FIRST_DRY_RUN_STEPS = 256
 # The traffic of more steps would need too much memory, and training them would take days.
@@ -90,7 +90,7 @@ class _Forecast:
         """Returns the time of a run of so many steps, or infinity if it exceeds the limit."""
         usual = steps
         if self._exact_steps is not None:
-            usual = building.first_exact_step(self.config, Fraction(steps, self.config.epochs))
+            usual = first_exact_step(self.config, Fraction(steps, self.config.epochs))
         done, clock = self._shared
         clock = before_merging = _after(clock, self._usual_steps.between(done, usual), limit)
         if self._exact_steps is not None:

@@ -6,7 +6,8 @@ from typing import Any
 
 import jax
 
-from ccl_jax.runs.loading import LoadedRun, with_personal_models
+from ccl_jax.runs.loaded_run import LoadedRun
+from ccl_jax.runs.loading import with_personal_models
 from ccl_jax.runs.reporting.personal import ENTRY
 from ccl_jax.training.progress import Row
 

@@ -17,7 +17,7 @@ from ccl_jax import privacy, tasks
 from ccl_jax._core import messages, ranges, settings
 from ccl_jax._core.names import nearest
 from ccl_jax._core.settings import AUTO, OUTPUT, in_group, listed
-from ccl_jax.data import fetch
+from ccl_jax.data import fetch, splits
 from ccl_jax.data.settings import DataSettings
 from ccl_jax.devices.settings import DeviceSettings
 from ccl_jax.network.faults import Faults, parse_pair
@@ -266,6 +266,14 @@ class Config(
             return ACCURACY, LOSS
         return tasks.get(self.task).for_labels(self.regression, self.label_column).metrics
 
+    def split_rules(self) -> splits.Rules:
+        """The settings that select the examples of the run.
+
+        :meta private:
+        """
+        sizes = (self.validation, self.train_samples, self.test_samples)
+        return splits.Rules(self.seed, *sizes, is_private=self.dp_epsilon is not None)
+
     def faults(self) -> Faults:
         """How the network fails, perhaps not at all."""
         share, length = parse_pair("offline", self.offline)
@@ -290,6 +298,14 @@ class Config(
     def has_own_data(self) -> bool:
         """Whether no settings are known to suit the data."""
         return self.dataset in (*OWN, IN_MEMORY) or self.dataset.startswith("hub:")
+
+    @property
+    def source(self) -> str:
+        """The name of the task, or else that of the dataset.
+
+        :meta private:
+        """
+        return self.task or self.dataset
 
     @property
     def data_name(self) -> str:
@@ -320,6 +336,9 @@ IN_MEMORY = "in-memory"
 
 TASK = "task"
 """The value of `dataset` and `model` in a run of a task, and the default of its `partition`."""
+
+BY_CLIENT = (TASK, "users", "sites")
+"""The partitions that keep the examples of each client together."""
 
 # The settings that read or change images, or that select a built-in model.
 _NEED_IMAGES = (

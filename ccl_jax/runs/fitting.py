@@ -1,36 +1,41 @@
 """Trains a run from its newest checkpoint to its end.
 
-`Fitter` connects a `Run` to `training.loop`. Its subclasses provide the data, the step and the
-evaluation: `image_fitter` for images, and `_task_fitter` for tasks. `trainer` does everything before and
-after: the run directory, signals, trackers and the summary.
+`Fitter` connects a `Run` to `training.loop`. `trainer` does everything before and after: the run
+directory, signals, trackers and the summary.
 """
 
-import abc
 import contextlib
+import dataclasses
 import functools
 import math
 from collections.abc import Callable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 import optax
 
+from ccl_jax import trees
+from ccl_jax._core.batch import Batch
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.network.traffic import all_reduce_rounds
-from ccl_jax.runs import loading
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints
 from ccl_jax.runs.config import AUTO
-from ccl_jax.runs.preparation import Run, known_problems
-from ccl_jax.runs.reporting import console
+from ccl_jax.runs.preparation import Run, feeding, known_problems
 from ccl_jax.runs.reporting.console import Reporter
+from ccl_jax.runs.results import Trained
 from ccl_jax.runs.storage.signals import nothing_to_save
-from ccl_jax.runs.summary import Trained
 from ccl_jax.runs.trackers import Trackers
-from ccl_jax.training import TrainState, evaluation, loop, programs
+from ccl_jax.training import TrainState, evaluation, initial_state, loop, programs, stacks
 from ccl_jax.training.divergence import Diverged
+from ccl_jax.training.final_gossip import MOST_ROUNDS, make_gossip
+from ccl_jax.training.library.evaluation import weights_in_use
 from ccl_jax.training.merge import Merge, make_merge
-from ccl_jax.training.progress import Progress
+from ccl_jax.training.progress import LAST_EPOCHS, Progress, Row
+from ccl_jax.training.scorer import Variables
+from ccl_jax.training.step_metrics import StepMetrics
 
 Stop = Callable[[], int]
 """Returns the number of a signal that asks the run to stop, or 0."""
@@ -67,12 +72,13 @@ def train(fitter: "Fitter", saved: Checkpoints, trackers: Trackers, stop: Stop) 
             with contextlib.closing(report):
                 state, timing = fitter.fit(state, progress, saved, report, stop)
                 *rows, last = report.rows
-                rows.append(last | fitter.summary_entries())
+                rows.append(last | fitter.last_entries())
                 return Trained(rows, timing, parameters, fitter.fetch_models(state))
-        except Diverged as error:
+        except Diverged as diverged:
+            error = _blaming_example(run, report.rows) or diverged
             rollbacks = progress.rollbacks + 1
             if run.config.on_divergence != "rollback" or rollbacks > ROLLBACKS:
-                raise
+                raise error from None
             with hosts.together():
                 steps = saved.steps()
             if progress.rollbacks and steps[-1:] == [progress.step]:
@@ -82,6 +88,24 @@ def train(fitter: "Fitter", saved: Checkpoints, trackers: Trackers, stop: Stop) 
                 f"{error}; rolling back to the last checkpoint (saved steps: {steps}) or the "
                 f"start, with the learning rate divided by {10**rollbacks}"
             )
+
+
+def _blaming_example(run: Run, rows: list[Row]) -> Diverged | None:
+    """The advice to lower the learning rate is wrong if an example of the last steps is the cause."""
+    if (
+        run.privacy is not None or not rows or "diverged" not in rows[-1]
+    ):  # The batches may be secret.
+        return None
+    order, last, drawn = feeding.make_sampler(run), rows[-1], []
+    for step in range(max(0, last["step"] - 2), last["step"]):  # A bad gradient shows a step later.
+        passes, position = divmod(step, order.steps)
+        positions, mask = order.rows_and_mask(passes + 1)
+        drawn.append(positions[position][mask[position]])
+    if (cause := run.problem.explain_divergence(run, np.unique(np.concatenate(drawn)))) is None:
+        return None
+    last["diverged"] = f"Training stopped at step {last['step']}. {cause}"
+    run.directory.replace_metrics(rows)
+    return Diverged(last["diverged"])
 
 
 def _restore(run: Run, saved: Checkpoints, state: TrainState) -> tuple[TrainState, Progress]:
@@ -107,8 +131,8 @@ def _restore(run: Run, saved: Checkpoints, state: TrainState) -> tuple[TrainStat
     return state, progress
 
 
-class Fitter(abc.ABC):
-    """The parts with which `loop.fit` trains a run.
+class Fitter:
+    """The parts with which `loop.fit` trains a run. Sites replace some of them.
 
     Args:
       run: The run.
@@ -165,21 +189,90 @@ class Fitter(abc.ABC):
         usual = self.run.schedule
         return (lambda step: usual(step) * 0.1**rollbacks) if rollbacks else usual
 
-    def common_options(self, evaluate: loop.Evaluate, untrained_loss: float) -> loop.Options:
-        """Returns the options that do not depend on the kind of data."""
-        run, config = self.run, self.run.config
+    @functools.cached_property
+    def feed(self) -> Feed:
+        """The batches of the agents in this process. Its constants end with the frozen arrays."""
+        return feeding.make_feed(self.run, self.agents_here)
+
+    def first_state(self) -> TrainState:
+        """Returns the state of all agents before the first step."""
+        run, parts, inputs = self.run, self.run.parts, self.run.problem.learner.inputs
+        variables, key, kept = run.problem.start(run)
+        start = initial_state.for_one_call(
+            lambda variables, key: parts.start(variables, inputs, key)
+        )
+        state = start(variables, key)
+        return state._replace(kept=state.kept | trees.stack(dict(kept), run.config.agents))
+
+    def make_step(self, rollbacks: int = 0) -> programs.Step:
+        """Returns `step(state, batch, frozen)`, which computes all agents on their devices."""
+        run, schedule = self.run, self.schedule(rollbacks)
+        parts = dataclasses.replace(run.parts, schedule=schedule, agents_at_once=run.agents_at_once)
+
+        def step(state: TrainState, batch: Batch, frozen: Any) -> tuple[TrainState, StepMetrics]:
+            model = run.problem.learner.bind(frozen)
+            state, metrics = dataclasses.replace(parts, model=model).step_of_run(state, batch)
+            correct: Any = metrics.correct if parts.objective.loss_fn is None else None
+            return state, metrics._replace(correct=correct)
+
+        return run.plan.wrap(step)
+
+    def make_data_step(self, rollbacks: int = 0) -> programs.Step:
+        """Returns `step(state, constants, item)`, which takes the items of the feed."""
+        step, feed, prepare = self.make_step(rollbacks), self.feed, self.run.problem.learner.prepare
+
+        def data_step(state: TrainState, constants: Any, item: Any) -> Any:
+            batch = feed.fetch(constants, item)
+            if prepare is not None:
+                # A feed that holds only some agents has their numbers as `ids`.
+                agents = feed.ids if hasattr(feed, "ids") else jnp.arange(feed.agents)
+                batch = programs.prepared(batch, prepare, state, agents)
+            return step(state, batch, constants[-1])
+
+        return data_step
+
+    @functools.cached_property
+    def models_of(self) -> Callable[[TrainState], Variables]:
+        """Returns the parameters and statistics that are in use in a state."""
+        in_use = jax.jit(functools.partial(weights_in_use, self.run.algorithm, None))
+        return lambda state: (in_use(state), state.model_state)
+
+    def evaluate(self, state: TrainState) -> dict[str, float]:
+        """Returns the recorded keys of a state."""
+        return self.run.evaluation(self.models_of(state), int(state.step) == self.run.steps)
+
+    @functools.cached_property
+    def options(self) -> loop.Options:
+        """The options of the training loop."""
+        run, config, has_ending = self.run, self.run.config, self.run.problem.testing.has_ending
         return loop.Options(
             epochs=config.epochs,
-            evaluate=evaluate,
+            evaluate=self.evaluate,
             eval_every=self._epochs_between_evaluations(),
             eval_first=config.eval_every == AUTO,
+            # In a shorter run these evaluations would cost more than a tenth of it.
+            eval_last=LAST_EPOCHS if has_ending and config.epochs >= 10 * LAST_EPOCHS else 1,
+            evaluate_gossiped=self._make_evaluation_after_gossip() if has_ending else None,
             merge=self.make_merge(),
             plan=run.plan,
             skip_divergence=config.on_divergence == "skip",
             chunk_steps=self.chunk_steps(),
             loss_weights=run.objective.weights,
-            untrained_loss=untrained_loss,
+            untrained_loss=run.untrained_loss,
         )
+
+    def _make_evaluation_after_gossip(self) -> loop.Evaluate | None:
+        run, method = self.run, self.run.procedure.method
+        capabilities = method and method.capabilities
+        if not run.data.location.shares_models or (capabilities and capabilities.how != "gossip"):
+            return None
+        gossip = make_gossip(run.network.topology, run.plan, min(self.feed.steps, MOST_ROUNDS))
+
+        def evaluate(state: TrainState) -> dict[str, float]:
+            models = gossip(self.models_of(state), state.step)
+            return {"local_accuracy_mean": run.evaluation.mean_accuracy(models)}
+
+        return evaluate
 
     def _epochs_between_evaluations(self) -> int:
         """By default, evaluation costs under 10% of training, at the same epochs for all methods."""
@@ -188,7 +281,7 @@ class Fitter(abc.ABC):
             return int(config.eval_every)
         trained = self.feed.steps * config.agents * run.data.padded_batch_size
         # A gradient is worth three forward passes.
-        return evaluation.interval(3 * trained, console.examples_per_evaluation(run))
+        return evaluation.interval(3 * trained, run.examples_per_evaluation)
 
     def make_merge(self) -> Merge | None:
         """Returns the merge at the end of the run, if it has one."""
@@ -202,7 +295,7 @@ class Fitter(abc.ABC):
     def chunk_steps(self) -> int:
         """Returns the number of steps per compiled program."""
         config = self.run.config
-        if config.chunk_steps or not self.has_small_steps():
+        if config.chunk_steps or not self._has_small_steps():
             return config.chunk_steps or 1
         # The rest of an epoch would be a program of its own, for which a TPU's compiler takes minutes.
         steps, candidates = (
@@ -211,47 +304,27 @@ class Fitter(abc.ABC):
         )
         return next((size for size in candidates if steps % size == 0), CHUNK_STEPS)
 
-    @functools.cached_property
-    @abc.abstractmethod
-    def feed(self) -> Feed:
-        """The batches of the agents in this process."""
-
-    @functools.cached_property
-    @abc.abstractmethod
-    def options(self) -> loop.Options:
-        """The options of the training loop."""
-
-    @abc.abstractmethod
-    def first_state(self) -> TrainState:
-        """Returns the state of all agents before the first step."""
-
-    @abc.abstractmethod
-    def make_data_step(self, rollbacks: int = 0) -> programs.Step:
-        """Returns `step(state, constants, item)`, which takes the items of the feed."""
-
-    @abc.abstractmethod
-    def has_small_steps(self) -> bool:
+    def _has_small_steps(self) -> bool:
         """Returns whether several steps should be compiled into one program."""
+        run, train = self.run, self.run.problem.learner.train
+        # A chunk holds the batches of all its steps, unless they are parts of arrays.
+        are_batches_large = CHUNK_STEPS * stacks.bytes_of(self.feed.item) >= SMALL_STEP
+        if train.unreadable is not None or (are_batches_large and train.arrays is None):
+            return False
+        if jax.default_backend() != "cpu":
+            return True
+        of_agent = run.problem.activation_bytes(run.data.padded_batch_size)
+        return run.config.agents * of_agent < SMALL_STEP
 
-    @abc.abstractmethod
-    def write_data(self) -> None:
-        """Writes the files that describe the data and the model before training."""
+    def fetch_models(self, state: TrainState) -> Variables | None:
+        """Copies the agents' models to host memory. Sites keep their models, and return None."""
+        shares_models = self.run.data.location.shares_models
+        return self.run.plan.fetch(self.models_of(state)) if shares_models else None
 
-    @abc.abstractmethod
-    def fetch_models(self, state: TrainState) -> dict[str, Any]:
-        """Copies the agents' models to host memory, by Flax collection."""
+    def last_entries(self) -> dict[str, Any]:
+        """Returns further entries of the last row of metrics."""
+        return {}
 
     def summary_entries(self) -> dict[str, Any]:
-        """Returns further entries of summary.json."""
+        """Returns entries that replace those of summary.json."""
         return {}
-
-    def describe_models(self, trained: Trained) -> dict[str, Any]:
-        """Returns entries of summary.json that are computed from the final models."""
-        return {}
-
-    @abc.abstractmethod
-    def loader(self, trained: Trained) -> loading.Loader:
-        """Returns a function that makes the `LoadedRun`, without holding on to the data."""
-
-    def after_summary(self, trained: Trained) -> None:  # noqa: B027 (optional)
-        """Prints further notes and draws further figures, once the results are on disk."""

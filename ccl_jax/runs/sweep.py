@@ -17,28 +17,24 @@ from ccl_jax._core import messages
 from ccl_jax._core.settings import as_given
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
-from ccl_jax.runs import pool, trainer
+from ccl_jax.runs import api, pool, trainer
 from ccl_jax.runs.checkpoints import Stopped, check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import (
     as_begun,
-    build,
     check_directory,
-    check_settings,
     new_workdir,
-    prepare,
     request_devices,
-    sources,
 )
 from ccl_jax.runs.reporting import chance, console, curves, drawing, partial_results
 from ccl_jax.runs.reporting.personal import describe as describe_personal
 from ccl_jax.runs.reporting.statistics import INTERVALS
+from ccl_jax.runs.results import describe_partition
 from ccl_jax.runs.storage import permissions, signals
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.storage.saved_settings import SWEEP_FILE
 from ccl_jax.runs.summary import (
     accuracy_legend,
-    describe_partition,
     differences_table,
     results_table,
     seeds_table,
@@ -129,7 +125,7 @@ def members(config: Config, runs: Mapping[str, Config]) -> tuple[RunDirectory, l
     with hosts.together():
         request_devices(config)  # Before JAX starts.
         for own in dict.fromkeys(own.replace(seed=config.seed) for own in runs.values()):
-            check_settings(own)
+            api.check_settings(own)
         workdir = RunDirectory(config.workdir or new_workdir(config))
         begun = {place for place in runs if (workdir.path / place / "config.json").exists()}
         if config.workdir is None:
@@ -179,13 +175,13 @@ def train_all(
       checkpoints.Stopped, OSError, ValueError: As `trainer.execute`.
     """
     workdir, configs = members(config, runs)
-    read = functools.cache(lambda: dataset or sources.first_set(config))
+    read = functools.cache(lambda: dataset or api.read(config))
     said: set[str] = set()
     folders = {place.partition("/")[0] for place in runs}
 
     def train(own: Config) -> Result:
         with hosts.together():
-            run = build(own, read())
+            run = api.build(own, read())
         notes = tuple(note for note in run.data.notes if note not in said)
         said.update(notes)
         run = dataclasses.replace(run, data=dataclasses.replace(run.data, notes=notes))
@@ -242,7 +238,7 @@ def main(
         finish(config, *compare(config, {"": config}, dataset))
     else:
         with _drawing([config]):
-            run = prepare(config, dataset)
+            run = api.prepare(config, dataset)
             with _interruptible(run.directory, [config.replace(workdir=str(run.directory.path))]):
                 summary = trainer.execute(run)
         hosts.tell(results_table([summary]))

@@ -6,7 +6,7 @@ import numpy as np
 
 from ccl_jax import algorithms, privacy
 from ccl_jax.algorithms import tree_all_reduce
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api
 from ccl_jax.runs.config import Config
 from ccl_jax.sites.driver import consent, disclosure
 from ccl_jax.sites.driver.connection import Connection
@@ -62,7 +62,7 @@ def masked_batch_size(
 
 def disclosure_of_steps(config: Config, connection: Connection) -> Disclosure:
     """Returns the messages of a run's training steps; `agents` counts those of all sites."""
-    objective, of_method = preparation.outline_step(config)
+    objective, of_method = api.outline_step(config)
     obstacles = consent.obstacles_to_masks(connection.entries, of_method, config.secure_sums)
     colluders = privacy.colluders_of(config.dp_noise, config.dp_colluders)
     consent.check_shared_noise(colluders, obstacles)
@@ -99,7 +99,7 @@ def _suits_exact_sums(config: Config, given: Collection[str], sites: int) -> boo
 
 def _is_valid(config: Config, sites: int) -> bool:
     try:
-        preparation.check_method(config.replace(agents=config.agents * sites))
+        api.check_method(config.replace(agents=config.agents * sites))
     except ValueError:
         return False
     return True

@@ -3,11 +3,9 @@
 _definition            `register`, and the checks of its arguments
 _reading, _dataset     call the function of a task, and check its examples
 _means                 the bounded sums of `mean_over_sites`
-_split                 holds out test and validation data
 _columns               compares the columns of tables with those of an earlier run
 _profile               recognizes a run's own data, and inputs on another scale
 _bad_examples          finds examples outside the range of the model or the loss
-_evaluation            evaluates the agents' models on all test data, and on each client's
 heart, shakespeare     built-in tasks with their own data
 tabular/               the built-in task for a user's tables
 text/                  the built-in task for a user's texts
@@ -23,8 +21,6 @@ from ccl_jax.tasks import _columns as columns
 from ccl_jax.tasks import _profile as profile
 from ccl_jax.tasks._dataset import TaskDataset
 from ccl_jax.tasks._definition import REGISTRY, SETTINGS, TEXT_SETTINGS, optional_parameters
-from ccl_jax.tasks._evaluation import Evaluator, sample_of_agents
 from ccl_jax.tasks._reading import Site, load
-from ccl_jax.tasks._split import Split
 
 __all__ = ["Task", "TaskData", "get", "names", "register"]

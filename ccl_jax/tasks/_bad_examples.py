@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax._core import jaxprs
+from ccl_jax.data.examples import Examples
 from ccl_jax.tasks._dataset import TaskDataset
-from ccl_jax.tasks._split import Split
 from ccl_jax.training.library import bad_data
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.scorer import Variables, at_once
@@ -82,7 +82,7 @@ def _search(
     quantity: str,
     test: bad_data.Test,
     dataset: TaskDataset,
-    split: Split,
+    split: Examples,
     positions: np.ndarray,
     batch_size: int,
 ) -> str | None:

@@ -11,13 +11,12 @@ import jax
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax.data import missing_values
-from ccl_jax.data.dataset import TEST_PART, TEST_SEED
+from ccl_jax.data import copies, missing_values, splits
+from ccl_jax.data.examples import Examples, Reader, records_of
 from ccl_jax.data.missing_values import BadValueError
 from ccl_jax.privacy.statistics import Releases
 from ccl_jax.tasks import _columns
-from ccl_jax.tasks._definition import Task, TaskData, get
-from ccl_jax.tasks._split import Split
+from ccl_jax.tasks._definition import PreparedData, Task, TaskData, get
 from ccl_jax.training import custom_loss
 from ccl_jax.training.library import examples as example_readers
 
@@ -37,7 +36,7 @@ class TaskDataset:
       name: The name of the task.
       train: The training examples.
       test: The examples on which models are evaluated. If the task has none, this is `train` itself
-        until `with_test_examples` is called.
+        until `select` is called.
       client_names: The names of all clients, in sorted order.
       checksum: The SHA-256 of all examples and their clients.
       notes: Remarks for the user, one line each.
@@ -53,15 +52,16 @@ class TaskDataset:
       has_schema: See `PreparedData`.
       group: See `PreparedData`.
       model: The arguments of `Task.for_model`, which a run sets.
+      separates: See `Site`.
     """
 
     name: str
-    train: Split
-    test: Split
+    train: Examples
+    test: Examples
     client_names: tuple[str, ...]
     checksum: str
     notes: tuple[str, ...]
-    validation: Split | None = None
+    validation: Examples | None = None
     given: Any = None
     sums: tuple[PyTree, ...] = ()
     means: tuple[np.ndarray, ...] = ()
@@ -73,6 +73,7 @@ class TaskDataset:
     has_schema: bool = False
     group: str | None = None
     model: tuple[str, str] = ("", "")
+    separates: bool = True
 
     @functools.cached_property
     def task(self) -> Task:
@@ -100,26 +101,34 @@ class TaskDataset:
             return self
         return dataclasses.replace(self, preprocessing={**self.preprocessing, "rows": count})
 
-    def with_test_examples(self, is_private: bool) -> "TaskDataset":
-        """Holds out test examples if the task has none."""
-        if self.test is not self.train:
-            return self
-        unit = "example" if self.train.groups is None else "group"
-        if is_private:
-            train, test = self.train.hold_out_by_hash(TEST_PART, "test")
-        else:
-            train, test = self.train.hold_out(TEST_PART, TEST_SEED)
-        whose = "the" if train.clients is None else "each client's"
-        rule = f"{'about ' * is_private}{TEST_PART:.0%} of {whose} {unit}s are held out"
-        if not test.size:
-            raise ValueError(
-                f"task {self.name}: No test examples can be held out, because every client keeps at "
-                f"least one of its few {unit}s. Pass test to TaskData."
+    def select(self, rules: splits.Rules) -> "TaskDataset":
+        """Returns the examples that a run trains on and evaluates on, given its settings."""
+        is_published = get(self.name).download is not None
+        rules = dataclasses.replace(
+            rules, by_client=True, separates=self.separates and not is_published
+        )
+        train, test, notes = self.train, self.test, list(self.notes)
+        if test is train:
+            train, test = splits.hold_out_test(train, rules)
+            whose = "the" if train.clients is None else "each client's"
+            unit = "example" if train.groups is None else "group"
+            notes.append(
+                f"The task {self.name} has no test data, so {'about ' * rules.is_private}"
+                f"{splits.TEST_PART:.0%} of {whose} {unit}s are held out, the same in every run."
             )
-        note = f"The task {self.name} has no test data, so {rule}, the same in every run."
-        return dataclasses.replace(self, train=train, test=test, notes=(*self.notes, note))
+        if rules.validation and self.validation is not None:
+            notes.append(
+                "The task has its own validation examples, so --validation holds out no others."
+            )
+        selected = splits.select(train, test, rules, self.validation)
+        # Validation reports the same metrics as the test, so it has clients only if the test has.
+        has_clients = test.clients is not None or self.validation is not None
+        tested = selected.test if has_clients else dataclasses.replace(selected.test, clients=None)
+        return dataclasses.replace(
+            self, train=selected.train, test=tested, notes=(*notes, *selected.notes)
+        )
 
-    def locate(self, split: Split, position: int) -> str:
+    def locate(self, split: Examples, position: int) -> str:
         """Returns where the user finds an example, as in "row 7 of train (client north)"."""
         client = (
             ""
@@ -130,13 +139,13 @@ class TaskDataset:
 
 
 def checked(name: str, data: TaskData, is_classifier: bool, first_client: int = 0) -> TaskDataset:
-    """Checks the result of a task's function. `Split` documents `first_client`."""
+    """Checks the result of a task's function. `Examples` documents `first_client`."""
     given = {
         "train": (data.train, data.train_clients),
         "test": (data.test, data.test_clients),
         "validation": (data.validation, data.validation_clients),
     }
-    checksum, splits, clients = hashlib.sha256(), {}, {}
+    checksum, read, clients = hashlib.sha256(), {}, {}
     for split, (examples, names) in given.items():
         if split != "train" and names is not None and (examples is None or "train" not in clients):
             raise ValueError(
@@ -146,54 +155,66 @@ def checked(name: str, data: TaskData, is_classifier: bool, first_client: int = 
             continue
         _check_columns(data.train, split, examples)
         try:
-            splits[split] = _read_split(split, examples, is_classifier, checksum)
+            read[split] = _read_split(split, examples, is_classifier, checksum)
         except BadValueError as error:
             client = np.ravel(() if names is None else names)[error.row : error.row + 1]
             of_client = "".join(f" (client {name})" for name in client)
             raise ValueError(f"{error.problem}{of_client}. {error.fix}") from None
         if names is not None:
-            clients[split] = _as_clients(f"{split}_clients", names, splits[split].size)
+            clients[split] = _as_clients(f"{split}_clients", names, read[split].size)
 
     client_names: tuple[str, ...] = ()
     if clients:
         unique, indices = np.unique(np.concatenate(list(clients.values())), return_inverse=True)
         client_names = tuple(map(str, unique.tolist()))
         checksum.update(indices.astype(np.int64).tobytes())
-        by_split = np.split(indices, np.cumsum([splits[split].size for split in clients]))
+        by_split = np.split(indices, np.cumsum([read[split].size for split in clients]))
         for split, of_split in zip(clients, by_split, strict=False):
-            splits[split] = dataclasses.replace(splits[split], clients=of_split)
+            read[split] = dataclasses.replace(read[split], clients=of_split)
 
-    splits["train"] = dataclasses.replace(splits["train"], first_client=first_client)
+    is_table = isinstance(data, PreparedData)
+    if isinstance(data, PreparedData):
+        contents = data.contents
+    else:
+        keys = [x.contents for x in read.values() if x.contents is not None]
+        contents = copies.find(list(read.values()), keys)
+    for split, of_split in zip(list(read), contents, strict=True):
+        read[split] = dataclasses.replace(read[split], contents=of_split)
+
+    read["train"] = dataclasses.replace(read["train"], first_client=first_client)
     if data.train_groups is not None:
-        named = _as_clients("train_groups", data.train_groups, splits["train"].size, "group")
-        group_names, groups = np.unique(named, return_inverse=True)
+        named = _as_clients("train_groups", data.train_groups, read["train"].size, "group")
+        groups = np.unique(named, return_inverse=True)[1]
         checksum.update(groups.astype(np.int64).tobytes())
-        splits["train"] = dataclasses.replace(
-            splits["train"], groups=groups, group_names=group_names
+        read["train"] = dataclasses.replace(
+            read["train"],
+            groups=groups,
+            names=named.astype(str),
+            groups_identify=not is_table,  # The contents of a table include its identifiers.
         )
 
     return TaskDataset(
         name,
-        splits["train"],
-        splits.get("test", splits["train"]),
+        read["train"],
+        read.get("test", read["train"]),
         client_names,
         checksum.hexdigest(),
         (),
-        splits.get("validation"),
+        read.get("validation"),
         data.train,
     )
 
 
-def _read_split(name: str, examples: Any, is_classifier: bool, checksum: Any) -> Split:
+def _read_split(name: str, examples: Any, is_classifier: bool, checksum: Any) -> Examples:
     """Checks the examples of one argument of `TaskData`, and adds them to the checksum."""
     if isinstance(examples, tuple | list) and len(examples) in (2, 3):
         _refuse_gaps_in_arrays(name, tuple(examples))
         source = example_readers.of(name, _as_arrays(name, examples, is_classifier))
-        labels = _scan(name, source, checksum)
+        labels, keys = _scan(name, source, checksum)
     else:
         try:
             source = example_readers.of(name, examples)
-            labels = _scan(name, source, checksum)
+            labels, keys = _scan(name, source, checksum)
         except BadValueError:
             raise
         except (ValueError, TypeError):
@@ -201,7 +222,7 @@ def _read_split(name: str, examples: Any, is_classifier: bool, checksum: Any) ->
             with contextlib.suppress(TypeError, LookupError):
                 _refuse_gaps_in_source(name, examples)
             raise
-    return Split(name, source, np.arange(source.size), None, labels)
+    return Examples.of(source, labels=labels, contents=keys)
 
 
 def _refuse_gaps_in_arrays(split: str, examples: tuple[Any, ...]) -> None:
@@ -300,11 +321,11 @@ def _as_clients(name: str, clients: Any, size: int, kind: str = "client") -> np.
     return values.astype(np.int64) if values.dtype.kind == "f" else values
 
 
-def _scan(name: str, source: example_readers.Examples, checksum: Any) -> np.ndarray | None:
-    """Checks all numbers, adds them to the checksum, and returns the labels if there are any."""
+def _scan(name: str, source: Reader, checksum: Any) -> tuple[np.ndarray | None, np.ndarray]:
+    """Checks all numbers and adds them to the checksum. Returns any labels, and the keys of copies."""
     example_bytes = sum(x.nbytes for x in jax.tree.leaves(source.take(np.zeros(1, int))))
     piece_size = max(1, _PIECE_BYTES // max(1, example_bytes))
-    labels = []
+    labels, keys = [], []
     for start in range(0, source.size, piece_size):
         rows = np.arange(start, min(start + piece_size, source.size))
         piece = source.batch(rows[None])
@@ -314,9 +335,10 @@ def _scan(name: str, source: example_readers.Examples, checksum: Any) -> np.ndar
                 with jax.enable_x64(False):  # The trainer computes without 64-bit types.
                     missing_values.refuse_overflow(array, leaf[0], rows)
                 checksum.update(trees.form(leaf).encode() + leaf.tobytes())
+        keys.append(copies.keys_of(records_of(jax.tree.map(lambda x: x[0], piece[:2]))))
         if (of_piece := _labels_in(piece[1])) is not None:
             labels.append(of_piece)
-    return np.concatenate(labels) if labels else None
+    return np.concatenate(labels) if labels else None, np.concatenate(keys)
 
 
 def _labels_in(targets: PyTree) -> np.ndarray | None:

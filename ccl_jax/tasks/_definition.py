@@ -43,6 +43,7 @@ class TaskData(_FourFields):
       train: `(inputs, targets)` or `(inputs, targets, weights)` with leaves `[examples, ...]`, or a
         random-access source of such tuples, as for `evaluate`.
       test: The test examples, in the same form. By default, 20% of each client's examples are held out.
+        A run does not train on copies of test examples, unless the task has a `download`.
       train_clients: `[examples]` integers or strings, the client of each training example.
       test_clients: The same for the test examples. A client may have only one kind of examples.
       validation: Your own validation examples. A run with `--validation`, and so the tuning of a study,
@@ -95,6 +96,7 @@ class PreparedData(TaskData):
       report: In a check, the description of the columns with which this site would begin the run.
       has_schema: Whether the preprocessing is public, because it depends on no example.
       group: With a schema, the rows that form a group, in words; None if each row is a group.
+      contents: The result of `copies.find` for `train` and any `test`, judged by the rows of the table.
     """
 
     preprocessing: Mapping[str, Any]
@@ -103,6 +105,7 @@ class PreparedData(TaskData):
     report: Mapping[str, Any] | None = None
     has_schema: bool = False
     group: str | None = None
+    contents: Sequence[np.ndarray] = ()
 
 
 class Length(NamedTuple):
@@ -141,7 +144,6 @@ class Task:
       settings: The task's defaults for the fields of a `Config`.
       method: Further defaults, which apply unless the user chooses an algorithm.
       length: The length of a run that suits the data, if the task knows it.
-      is_costly: Whether the model is so large that evaluations should avoid any repeated work.
 
     Example:
       >>> task = ccl_jax.tasks.get("heart")
@@ -164,7 +166,6 @@ class Task:
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     method: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     length: Length | None = None
-    is_costly: bool = False
 
     def for_labels(self, regression: bool | None, label_column: str | None) -> "Task":
         """Returns the task with the metrics that it has for these settings, before data are read.

@@ -4,8 +4,8 @@ from typing import Any, NamedTuple, Self
 
 import numpy as np
 
+from ccl_jax.data.examples import Examples
 from ccl_jax.privacy import statistics
-from ccl_jax.tasks._split import Split
 
 _FIX = (
     "Pass numbers [examples, ...], finite bounds low < high that broadcast to one example, and any "
@@ -56,14 +56,14 @@ class Bounded(NamedTuple):
         units = len(values if groups is None else np.unique(groups))
         return cls(middle, radius, sums, notes if clipped else [], units, groups is not None)
 
-    def check_protects(self, task: str, train: Split) -> None:
+    def check_protects(self, task: str, train: Examples) -> None:
         """Raises ValueError if an example or group of the task must have several units."""
-        if train.group_names is not None and not self.has_groups:
+        if train.groups is not None and not self.has_groups:
             raise ValueError(
                 f"The task {task} has train_groups, which its means must also protect. Pass the group "
                 "of each value to mean_over_sites as groups."
             )
-        most = train.size if train.group_names is None else len(train.group_names)
+        most = train.size if train.groups is None else len(np.unique(train.groups))
         if self.units > most:
             raise ValueError(
                 f"mean_over_sites got {self.units:,} {'groups' if self.has_groups else 'rows'}, but the "

@@ -35,6 +35,7 @@ class Site(NamedTuple):
       is_check: Whether a real site only checks its setup, without summing over the others.
       releases: Adds noise to the sums of `mean_over_sites`; None if they are exact.
       noisy_total: Like `total`, for such sums. Its third argument tells whether they protect groups.
+      separates: Whether the split keeps copies on one side. A stored run keeps its own rule.
     """
 
     name: str | None = None
@@ -46,6 +47,7 @@ class Site(NamedTuple):
     is_check: bool = False
     releases: Releases | None = None
     noisy_total: Callable[[PyTree, int, bool], PyTree] = lambda values, call, has_groups: values
+    separates: bool = True
 
 
 def load(
@@ -133,6 +135,7 @@ def load(
         releases=site.releases,
         notes=(*dataset.notes, *(note for call in calls for note in call.notes)),
         is_one_site=site.name is not None,
+        separates=site.separates,
     )
 
 

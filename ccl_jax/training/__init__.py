@@ -7,7 +7,9 @@ objective, gradient                           the loss of one agent, and its gra
 custom_loss, example_weights                  a user's `loss_fn`, and weighted examples
 private_step, batch_statistics, sam           variants of the gradient and the model state
 loop, programs, progress, schedules           epochs of compiled steps, and learning rates
-evaluation, scorer                            evaluate many image models, or one model with any loss
+procedure                                     builds a step from a method, a graph and losses
+scorer, evaluator, evaluation                 the rows of a batch, those of a run, and its keys
+device_rows, averaging, stacks                how the evaluator uses the devices
 scores, class_metrics, metrics                the metrics, and how they are pooled
 evaluated_weights, merge, final_gossip        the weights that are evaluated and returned
 recipe                                        the recommended optimizer and schedule
@@ -26,7 +28,6 @@ from ccl_jax.training.step_metrics import StepMetrics
 
 # isort: split
 # For other packages of this project.
-from ccl_jax.training._assembly import assemble
 from ccl_jax.training._model import (
     FunctionalModel,
     as_functional,

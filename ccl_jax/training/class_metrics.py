@@ -59,34 +59,42 @@ def zeros(names: Collection[str], classes: int) -> Counts:
     return counts
 
 
-def count(logits: Any, labels: Any, weights: Any) -> Any:
-    """Returns the entry "classes" of `Counts`, as a NumPy or JAX array like the arguments."""
-    xp, predictions = logits.__array_namespace__(), logits.argmax(axis=1).astype(labels.dtype)
-    length = {"minlength" if xp is np else "length": logits.shape[1]}
-    correct = xp.where(predictions == labels, weights, 0)
-    pairs = ((labels, correct), (labels, weights), (predictions, weights))
-    return xp.stack([xp.bincount(*pair, **length) for pair in pairs])
+def predicted(logits: Any) -> Any:
+    """Returns the class with the largest logit, or -1 if the model has diverged."""
+    xp = logits.__array_namespace__()
+    return xp.where(xp.isfinite(logits.max(axis=-1)), logits.argmax(axis=-1), -1)
+
+
+def count(
+    predictions: np.ndarray, labels: np.ndarray, weights: np.ndarray, classes: int
+) -> np.ndarray:
+    """Returns the entry "classes" of `Counts`, given the `predicted` classes of `counted` rows."""
+    if not _are_valid(predictions, labels, classes):
+        return np.full((3, classes), math.nan)
+    labels = labels.astype(int)
+    pairs = ((labels, weights * (predictions == labels)), (labels, weights), (predictions, weights))
+    return np.stack([np.bincount(x, weights, classes) for x, weights in pairs], dtype=float)
 
 
 def counted(
-    logits: np.ndarray, labels: np.ndarray, weights: np.ndarray
+    outputs: np.ndarray, labels: np.ndarray, weights: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Removes the rows with a negative label or no weight from the result of `as_rows`."""
+    """Removes the rows with a negative label or no weight. `outputs` are logits or predictions."""
     is_counted = (weights > 0) & ~(labels < 0)
-    return logits[is_counted], labels[is_counted], weights[is_counted]
+    return outputs[is_counted], labels[is_counted], weights[is_counted]
 
 
 def add(counts: Counts, logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> None:
     """Adds the `counted` rows of the result of `as_rows` in place."""
     logits, labels, weights = counted(logits, labels, weights)
     logits, weights = logits.astype(float), weights.astype(float)
-    if not _are_valid(logits, labels):
+    if not _are_valid(predictions := predicted(logits), labels, logits.shape[1]):
         for array in counts.values():
             array.fill(math.nan)
         return
     labels = labels.astype(int)
     if "classes" in counts:
-        counts["classes"] += count(logits, labels, weights)
+        counts["classes"] += count(predictions, labels, weights, logits.shape[1])
     if "scores" in counts:
         classes = np.arange(logits.shape[1])
         is_positive = (labels[:, None] == classes).astype(int)
@@ -120,7 +128,7 @@ def exact_auc(logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> fl
     """Returns the AUC of `counted` rows: the mean over the classes of each one against the rest."""
     logits, weights = logits.astype(float), weights.astype(float)
     classes = np.unique(labels)
-    if len(classes) < 2 or not _are_valid(logits, labels):
+    if len(classes) < 2 or not _are_valid(predicted(logits), labels, logits.shape[1]):
         return math.nan
     if logits.shape[1] == 2:  # Both classes have the same AUC.
         scores, classes = (logits[:, 1] - logits[:, 0])[None], classes[1:]
@@ -162,10 +170,10 @@ def balanced_accuracy(by_class: np.ndarray) -> float:
     return float(np.nanmean(by_class)) if np.isfinite(by_class).sum() > 1 else math.nan
 
 
-def _are_valid(logits: np.ndarray, labels: np.ndarray) -> bool:
+def _are_valid(predictions: np.ndarray, labels: np.ndarray, classes: int) -> bool:
     """Whether the model has not diverged, and has a logit for each of the `counted` labels."""
-    is_class = (labels < logits.shape[1]) & (labels == np.floor(labels))
-    return bool(np.isfinite(logits.max(axis=1)).all() and is_class.all())
+    is_class = (labels < classes) & (labels == np.floor(labels))
+    return bool((predictions >= 0).all() and is_class.all())
 
 
 def _log_odds(logits: np.ndarray) -> np.ndarray:

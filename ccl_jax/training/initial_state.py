@@ -54,26 +54,14 @@ def init_state(
         parts = (as_functional(model), algorithm, network, objective)
         return start_state(*parts, variables, image, run_key, gossip_batch_stats)
 
-    draw = _make_draw(model, image_shape)
-    return _for_one_call(build)(*draw(key, params))
+    return for_one_call(build)(*draw(model, image_shape, key, params))
 
 
-def state_shapes(
-    model: Model,
-    algorithm: Algorithm,
-    network: Network,
-    objective: Objective,
-    image_shape: tuple[int, int, int],
-    gossip_batch_stats: bool = False,
-) -> TrainState:
-    """Returns the shapes and dtypes of `init_state`, without allocating the state."""
-    image = jax.ShapeDtypeStruct((1, *image_shape), jnp.float32)
-
-    def build(variables: tuple[PyTree, PyTree]) -> TrainState:
-        parts = (as_functional(model), algorithm, network, objective)
-        return start_state(*parts, variables, image, jax.random.key(0), gossip_batch_stats)
-
-    return jax.eval_shape(build, models.shapes(model, image_shape))
+def draw(
+    model: Model, image_shape: tuple[int, ...], key: jax.Array, params: PyTree | None = None
+) -> tuple[tuple[PyTree, PyTree], jax.Array]:
+    """Returns one agent's `(params, model_state)` and the run's key; `init_state` has the arguments."""
+    return _make_draw(model, image_shape)(key, params)
 
 
 def start_state(
@@ -170,15 +158,15 @@ def _shapes_of_labels_and_mask(rows: PyTree) -> tuple[Any, Any]:
 def _make_draw(model: Model, image_shape: tuple[int, ...]) -> Callable[..., Any]:
     """`draw(key, params or None) -> ((params, model_state), the run's key)`, for runs of any method."""
 
-    def draw(key: jax.Array, given: PyTree) -> tuple[PyTree, jax.Array]:
+    def drawn(key: jax.Array, given: PyTree) -> tuple[PyTree, jax.Array]:
         init_key, run_key = jax.random.split(key)
-        drawn, model_state = models.init(model, init_key, image_shape)
-        return (drawn if given is None else given, model_state), run_key
+        params, model_state = models.init(model, init_key, image_shape)
+        return (params if given is None else given, model_state), run_key
 
-    return _for_one_call(draw)
+    return for_one_call(drawn)
 
 
-def _for_one_call(fn: Callable[..., Any]) -> Callable[..., Any]:
+def for_one_call(fn: Callable[..., Any]) -> Callable[..., Any]:
     """One compilation instead of one for every small operation; on a CPU not worth optimising."""
     cpu = jax.default_backend() == "cpu"
     return jax.jit(fn, compiler_options={"xla_backend_optimization_level": 0} if cpu else None)

@@ -64,16 +64,16 @@ class Choices:
 
     algorithm: str | None
     hyperparameters: Mapping[str, Any]
-    learning_rate: float | None
-    compression: str
-    faults: Faults
-    gossip_steps: int
-    lambda_m: float
-    lambda_d: float
-    distance: str
-    unnormalized_model: str | None
-    clip_norm: float | None
-    sam_rho: float
+    learning_rate: float | None = None
+    compression: str = "none"
+    faults: Faults = dataclasses.field(default_factory=Faults)
+    gossip_steps: int = 1
+    lambda_m: float = 0.0
+    lambda_d: float = 0.0
+    distance: str = "mse"
+    unnormalized_model: str | None = None
+    clip_norm: float | None = None
+    sam_rho: float = 0.0
     logit_adjustment: float = 0.0
     is_resumed: bool = False
 

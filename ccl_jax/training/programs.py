@@ -5,14 +5,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax._core import randomness
 from ccl_jax._core.batch import Batch
 from ccl_jax._core.constants import Jit
-from ccl_jax.data import augment
-from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.training.state import TrainState
@@ -22,26 +19,13 @@ Step = Callable[..., tuple[TrainState, StepMetrics]]
 BeginChunk = Callable[[TrainState, list[Any]], tuple[TrainState, Callable[[], list[StepMetrics]]]]
 
 
-def make_image_batch(
-    feed: Feed, dataset: Dataset | StreamedDataset, augmentation: augment.Augmentation
-) -> Callable[[TrainState, Any, Any], Batch]:
-    """Returns `make_batch(state, constants, item)`, which fetches, augments and normalises images.
-
-    The augmentation of agent i is keyed by the step and by i. A feed that holds only some agents has
-    their numbers as `ids`.
-    """
-
-    def make_batch(state: TrainState, constants: Any, item: Any) -> Batch:
-        batch = feed.fetch(constants, item)
-        step_key = randomness.step_key(state.key, randomness.Stream.AUGMENTATION, state.step)
-        ids = feed.ids if hasattr(feed, "ids") else jnp.arange(feed.agents)
-        keys = jax.vmap(jax.random.fold_in, in_axes=(None, 0))(step_key, ids)
-        # Raw pixels are augmented, so that what a crop pads is black.
-        images = jax.vmap(augmentation)(keys, batch.inputs.astype(jnp.float32))
-        images = augment.normalize(images, dataset.mean, dataset.std, dataset.scale)
-        return batch._replace(inputs=images)
-
-    return make_batch
+def prepared(
+    batch: Batch, prepare: Callable[[Any, jax.Array], Any], state: TrainState, agents: Any
+) -> Batch:
+    """Applies `prepare(inputs, key)` to the batches of these agents, with a new key for each."""
+    step_key = randomness.step_key(state.key, randomness.Stream.AUGMENTATION, state.step)
+    keys = jax.vmap(jax.random.fold_in, in_axes=(None, 0))(step_key, agents)
+    return batch._replace(inputs=jax.vmap(prepare)(batch.inputs, keys))
 
 
 def in_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:

@@ -1,10 +1,9 @@
 """How the scores of one model are pooled over batches, devices and sites.
 
-Every evaluation adds up `Totals`, and divides once in `compute`. `scorer.Scorer` produces them for one
-model with any loss, and `evaluation.Evaluator` for the image models of many agents, on their devices.
-The pooled score of several sites is that of the sum of their totals, so it weights all examples
-equally. The trainer's keys `local_NAME_mean`, and `consensus_NAME` at image sites, are instead means of
-the scores of agents or sites, which weight these equally.
+Every evaluation adds up `Totals`, and divides once in `compute`. They are sums over the rows of some
+examples; see `scorer.Rows`. The pooled score of several sites is that of the sum of their totals, so it
+weights all examples equally. The trainer's keys `local_NAME_mean`, and `consensus_NAME` at image sites,
+are instead means of the scores of agents or sites, which weight these equally.
 """
 
 import math
@@ -64,15 +63,8 @@ def of_examples(logits: jax.Array, labels: jax.Array) -> dict[str, jax.Array]:
 
 def as_sums(totals: Any, weights: Any) -> np.ndarray:
     """Returns an entry of `Sums`. Each argument is a number, or a pair for the two weightings."""
-    return np.stack(np.broadcast_arrays(totals, weights, np.zeros(2)), axis=1, dtype=float)
-
-
-def sums_of_batches(means: np.ndarray, weights: np.ndarray) -> np.ndarray:
-    """Returns an entry of `Sums` for each of `[batches]` means. Each weight is a number or a pair."""
-    sums = np.zeros((len(means), 2, 3))
-    sums[..., 1] = weights.reshape(len(means), -1)
-    # The mean of a batch without weight may be NaN.
-    np.multiply(means.astype(float)[:, None], sums[..., 1], sums[..., 0], where=sums[..., 1] != 0)
+    sums = np.zeros((2, 3))
+    sums[:, 0], sums[:, 1] = totals, weights
     return sums
 
 

@@ -13,6 +13,7 @@ from ccl_jax.data import datasets
 from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.directory import RunDirectory
 from experiments import cli, compare, digits, predict
+from tests.released import repeated_task
 
 HERE = Path(__file__).parent
 
@@ -95,6 +96,21 @@ def checksums(folder: Path) -> dict[str, str]:
 
 
 @pytest.mark.slow
+def test_a_task_of_ccb07e04_keeps_the_split_that_ignored_copies(tmp_path):
+    """The expected loss is that of one further epoch with that release."""
+    repeated_task.register()
+    stored = ccl_jax.load_run(unpack("ccb07e04/repeated", tmp_path)).config
+    resumed = stored.replace(resume=True, epochs=2)
+    assert ccl_jax.train(resumed)["consensus_loss"] == pytest.approx(0.382229, rel=1e-4)
+
+    def shared_rows(config):
+        problem = ccl_jax.prepare(config).problem
+        return set(problem.train.rows % 30) & set(problem.test.rows % 30)
+
+    assert shared_rows(resumed)
+    assert not shared_rows(stored.replace(workdir=None))
+
+
 def test_it_is_read_and_left_as_it_is(stored, monkeypatch):
     folder, _ = stored
     monkeypatch.chdir(folder.parent)

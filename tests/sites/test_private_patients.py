@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from ccl_jax.runs import trainer
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites.images import site_images, site_runs
 from experiments import export, site
@@ -51,7 +51,7 @@ def test_a_batch_of_patients_has_one_patient_in_each_group_of_rows(data, tmp_pat
     patients = [len(set(run.data.groups[shard])) for shard in run.data.partition.indices]
     assert run.privacy.dataset_size == max(patients) == 12
     assert "for each patient" in trainer.notes(run)[-1]
-    positions = next(ImageFitter(run).feed.epoch(1)).data
+    positions = next(Fitter(run).feed.epoch(1)).data
     mask = positions >= 0
     assert mask.sum(axis=1).tolist() == [2 * count for count in patients]
     first, second = run.data.groups[positions[mask]].reshape(-1, 2).T

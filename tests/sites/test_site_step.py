@@ -8,7 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.sites.driver.step import stages, sweeps
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import SiteStep
@@ -106,10 +106,10 @@ def test_sites_compute_the_stacked_step_and_send_the_reported_bytes_and_rounds(s
     exchange = Recording(
         graph_of_sites(run.network.topology, site_of_agent), run.config.secure_sums
     )
-    feed, found = ImageFitter(run).feed, ImageFitter(run).first_state()
+    feed, found = Fitter(run).feed, Fitter(run).first_state()
     step, stacked_step = (
         SiteStep(make_program(run, feed), site_of_agent, exchange, found),
-        jax.jit(ImageFitter(run, feed).make_data_step()),
+        jax.jit(Fitter(run, feed).make_data_step()),
     )
     step.copies = step.zero_copies()
     wanted, reported, rounds = found, 0, []
@@ -141,7 +141,7 @@ def test_a_neighbour_receives_only_its_own_class_sums(digits):
     run = prepare(digits("abcd"), **CCL)
     site_of_agent = run.data.sites.of_agents
     exchange = Recording(graph_of_sites(run.network.topology, site_of_agent))
-    feed, state = ImageFitter(run).feed, ImageFitter(run).first_state()
+    feed, state = Fitter(run).feed, Fitter(run).first_state()
     SiteStep(make_program(run, feed), site_of_agent, exchange, state)(state, next(feed.epoch(1)))
     # 8 directed edges; 418 parameters; 4 classes with 6 features and one count each.
     assert exchange.bytes == {

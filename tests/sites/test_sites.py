@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from ccl_jax.devices import hosts
+from ccl_jax.runs import api
 from ccl_jax.runs.preparation import feeding
 from ccl_jax.sites.images import description, site_images
 from experiments import site
@@ -45,7 +46,7 @@ def test_a_site_sees_the_batches_that_its_agents_have_in_the_simulation(config):
     assert len(alone.dataset.train_images) == 100
     assert alone.report["agents"].tolist() == [2, 3]
     here = np.array([2, 3])
-    feeds = [feeding.make_feed(each, whole, here) for each in (simulated, alone)]
+    feeds = [feeding.make_feed(api.build(whole, data=each), here) for each in (simulated, alone)]
     assert feeds[0].steps == feeds[1].steps == 10  # 50 images of an agent of the largest site.
     for wanted, found in zip(feeds[0].epoch(1), feeds[1].epoch(1), strict=True):
         for a, b in zip(wanted, found, strict=True):

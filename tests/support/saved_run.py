@@ -11,6 +11,7 @@ from ccl_jax import algorithms, training
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.network import Network
 from ccl_jax.runs import preparation
+from ccl_jax.runs.adapters.images import make_model
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.storage.directory import RunDirectory
@@ -49,7 +50,7 @@ def save(path: Path, config: Config, about: DatasetInfo, steps: tuple[int, ...] 
 @functools.cache
 def first_state(config: Config, about: DatasetInfo) -> training.TrainState:
     """A state of a run with these settings, made once: many tests save it."""
-    model = preparation.make_model(config, about.num_classes)
+    model = make_model(config, about.num_classes)
     return training.init_state(
         model,
         algorithms.create(config.algorithm, **config.hyperparameters()),

@@ -6,14 +6,16 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax import algorithms, graphs, training
-from ccl_jax.data import augment, partition
-from ccl_jax.data.dataset import Dataset
+from ccl_jax import algorithms, graphs, models, training
+from ccl_jax.data import augment, image_readers, partition
+from ccl_jax.data.dataset import Dataset, DatasetInfo
 from ccl_jax.data.feeds import OnDevice, Shuffler
 from ccl_jax.network import Network, compression
+from ccl_jax.runs.adapters.images.model import Prepare, binder
 from ccl_jax.runs.storage.directory import plain
 from ccl_jax.training import loop, programs
-from ccl_jax.training.evaluation import Evaluator
+from ccl_jax.training.evaluation import Agents, Evaluation
+from ccl_jax.training.evaluator import Evaluator, Tested
 from ccl_jax.training.progress import Progress
 from tests.support.tiny import CLASSES, IMAGE, TinyModel
 
@@ -76,8 +78,11 @@ DATA = dataset()
 
 
 @functools.cache
-def evaluator() -> Evaluator:
-    return Evaluator(MODEL, DATA)
+def evaluation() -> Evaluation:
+    tested = Tested(binder(MODEL), Prepare(DatasetInfo.of(DATA)))
+    _, test = image_readers.examples_of(DATA)
+    evaluator = Evaluator(tested, models.shapes(MODEL, IMAGE), (), test, (), batch_size=25)
+    return Evaluation(evaluator, (), Agents(range(AGENTS)))
 
 
 class Experiment:
@@ -118,11 +123,16 @@ class Experiment:
         )
         rate = lambda t: lr / (1 + t.astype(jnp.float32))
         step = training.make_step(MODEL, self.algorithm, network, objective, rate)
-        self.feed = OnDevice(DATA, Shuffler(PARTITION, batch_size=4, seed=1))
-        # Jitted, so that all runs of an experiment share one trace.
-        transform = augment.make(augmentation)
-        make_batch = programs.make_image_batch(self.feed, DATA, transform)
-        self.step = jax.jit(lambda state, *fed: step(state, make_batch(state, *fed)))
+        self.feed = OnDevice(
+            DATA.train_images, DATA.train_labels, Shuffler(PARTITION, batch_size=4, seed=1)
+        )
+        prepare = Prepare(DatasetInfo.of(DATA), augment.make(augmentation))
+
+        def data_step(state, *fed):
+            batch = programs.prepared(self.feed.fetch(*fed), prepare, state, jnp.arange(AGENTS))
+            return step(state, batch)
+
+        self.step = jax.jit(data_step)  # All runs of an experiment share one trace.
 
         self.first = training.init_state(
             MODEL, self.algorithm, network, objective, IMAGE, jax.random.key(3)
@@ -135,11 +145,11 @@ class Experiment:
     def run(self, state, start=Progress(), **callbacks):  # noqa: B008
         """The end of the run: parameters, and rows without their seconds."""
         rows = list(start.rows)
-        models = lambda s: evaluator()(self.algorithm.models(s.params, s.algorithm), {}).summary()
+        evaluate = lambda s: evaluation()((self.algorithm.models(s.params, s.algorithm), {}))
         callbacks = {"on_epoch": rows.append} | callbacks
         state, _ = loop.fit(
-            state, self.step, self.feed, epochs=EPOCHS, eval_every=2, evaluate=models, start=start,
-            **callbacks,
+            state, self.step, self.feed, epochs=EPOCHS, eval_every=2, evaluate=evaluate,
+            start=start, **callbacks,
         )  # fmt: skip
         return state, without_seconds(rows)
 

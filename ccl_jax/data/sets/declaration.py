@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.data.dataset import Dataset, no_test_images_note
+from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.fetch import Download, File, sha256
 from ccl_jax.data.images import in_memory
 from ccl_jax.data.registry import FilesMissing, Request, TfdsName, register
@@ -24,6 +24,7 @@ from ccl_jax.data.sets.formats import archives, npz, tables
 from ccl_jax.data.sets.formats.arrays import Arrays
 from ccl_jax.data.sets.formats.label_advice import MissingLabelsError, with_advice
 from ccl_jax.data.sets.tfds import prepared
+from ccl_jax.data.splits import describe_by_class
 
 
 class Edition(NamedTuple):
@@ -135,7 +136,7 @@ class Published:
     def _on_test_images(self, place: pathlib.Path, found: Arrays) -> list[str]:
         """Reports if other images take the place of the published test set."""
         if not found.divided:
-            return [no_test_images_note(place)]
+            return [describe_by_class(place)]
         if not found.tests_on_validation:
             return []
         note = (

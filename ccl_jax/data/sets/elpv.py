@@ -13,11 +13,12 @@ import shutil
 import numpy as np
 
 from ccl_jax._core.randomness import Stream, generator
-from ccl_jax.data.dataset import TEST_SEED, Dataset
+from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.images import in_memory
 from ccl_jax.data.registry import Request, register
 from ccl_jax.data.sets.folders import FolderImages
 from ccl_jax.data.sets.measuring import with_own_constants
+from ccl_jax.data.splits import TEST_SEED
 
 # The package does not say which module a cell is from, but has them module by module and row by row. Put
 # side by side, the images show the borders: 60 cells each, but for four modules.

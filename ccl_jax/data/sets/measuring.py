@@ -4,7 +4,7 @@ import dataclasses
 
 import numpy as np
 
-from ccl_jax.data import overlap
+from ccl_jax.data import image_readers
 from ccl_jax.data.dataset import Dataset
 
 
@@ -27,7 +27,7 @@ def with_own_constants(dataset: Dataset, place: object = None) -> Dataset:
             f"{called}: images are read as {height} x {width} pixels with {channels} channels. "
             "Volumes are not supported: save their slices as separate images.",
         )
-    notes += overlap.describe_copies(dataset, called)
+    notes += image_readers.describe_copies(dataset, called)
     return dataclasses.replace(
         dataset, mean=tuple(means), std=tuple(stds), notes=notes, measured_constants=True
     )

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-from ccl_jax.data.dataset import Dataset, no_test_images_note
+from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.missing_values import MISSING_TEXTS
 from ccl_jax.data.registry import Request, register
 from ccl_jax.data.sets import spelling
@@ -12,6 +12,7 @@ from ccl_jax.data.sets.formats import npz, tables
 from ccl_jax.data.sets.formats.arrays import Arrays
 from ccl_jax.data.sets.formats.label_advice import MissingLabelsError, with_advice
 from ccl_jax.data.sets.measuring import with_own_constants
+from ccl_jax.data.splits import describe_by_class
 
 
 @register("npz")
@@ -85,7 +86,7 @@ def to_dataset(name: str, place: object, found: Arrays) -> Dataset:
     """A set that is normalised by its own mean and std, with notes on what it has."""
     notes = [f"{place}: {note}" for note in found.notes]
     if not found.divided:
-        notes += [no_test_images_note(place, by_group=bool(found.group_source))]
+        notes += [describe_by_class(place, by_group=bool(found.group_source))]
     if (brightest := found.train_images.max()) <= 1:
         notes += [
             f"{place}: the brightest training pixel is {brightest} of 255. If the pixels were in "

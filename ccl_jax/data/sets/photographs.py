@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
 from ccl_jax.data.fetch import Download, File
+from ccl_jax.data.image_readers import describe_copies
 from ccl_jax.data.images import constant_notes, decode, in_memory, reading_notes
-from ccl_jax.data.overlap import describe_copies
 from ccl_jax.data.registry import FilesMissing, Request, TfdsName, register
 from ccl_jax.data.sets import _imagenette, folders
 from ccl_jax.data.sets.file_names import is_image

@@ -9,17 +9,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax._core.batch import Batch
 from ccl_jax.data import augment
 from ccl_jax.data.dataset import Dataset, DatasetInfo, StreamedDataset
-from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, hub, pretrained
 from ccl_jax.models.finetuning import FineTuned, Model, Pixels
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import activations, near_duplicates
 
-PyTree = Any
 AnyDataset = Dataset | StreamedDataset
 
 # What frozen layers make of all images has to fit in memory.
@@ -60,29 +57,6 @@ class Activations(Dataset):
         """Draws a view of each image."""
         views = images.reshape(len(images), -1, *self.image_shape)
         return images if views.shape[1] == 1 else augment.pick(key, views)
-
-
-class _WithFrozen:
-    def __init__(self, feed: Feed, frozen: PyTree) -> None:
-        self._feed = feed
-        self.constants = (feed.constants, jax.tree.map(jnp.asarray, frozen))
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._feed, name)
-
-    def fetch(self, constants: PyTree, item: PyTree) -> Batch:
-        """The feed's batch."""
-        return self._feed.fetch(constants[0], item)
-
-
-def with_frozen(feed: Feed, model: Model) -> Feed:
-    """Adds the frozen arrays of a pretrained model to the constants of a feed."""
-    return _WithFrozen(feed, model.frozen) if isinstance(model, FineTuned) else feed
-
-
-def frozen_in(constants: PyTree, model: Model) -> tuple[PyTree, ...]:
-    """Returns what `with_frozen` has added, as further arguments of the step."""
-    return constants[1:] if isinstance(model, FineTuned) else ()
 
 
 def make_model(config: Config, num_classes: int) -> FineTuned:
@@ -145,10 +119,8 @@ def library(config: Config, num_classes: int) -> str:
     return _load(config, num_classes).library
 
 
-def keep_pixels(model: Model, dataset: AnyDataset) -> AnyDataset:
+def keep_pixels(dataset: AnyDataset) -> AnyDataset:
     """Leaves it to a pretrained network to normalise images, as its checkpoint says."""
-    if not isinstance(model, FineTuned):
-        return dataset
     channels = dataset.image_shape[2]
     return dataclasses.replace(dataset, mean=(0.0,) * channels, std=(1.0,) * channels)
 

@@ -4,7 +4,7 @@ import dataclasses
 
 import numpy as np
 
-from ccl_jax import algorithms, models, trees
+from ccl_jax import algorithms, trees
 from ccl_jax.data import site_batches
 from ccl_jax.network.setup import Forwarding
 from ccl_jax.runs.config import Config
@@ -50,7 +50,7 @@ def apply(run: Run) -> Run:
     if config.optimizer_share is None:
         note += ", as measured with ResNet-8. Pass the share of your model"
     network = run.network.balanced((gradient + fixed).round(9), forwarding)
-    return _with_note(dataclasses.replace(run, data=data, network=network), note)
+    return _with_note(dataclasses.replace(run.with_procedure(network=network), data=data), note)
 
 
 def _optimizer_share(config: Config) -> float:
@@ -67,10 +67,7 @@ def _delegate(run: Run, update_seconds: np.ndarray) -> tuple[np.ndarray, Forward
     network, rates = run.network, run.network.rates
     if rates is None or not delegation.is_possible(algorithms.get(run.config.algorithm), network):
         return update_seconds, None
-    if run.task is None:
-        params, _ = models.shapes(run.model, run.dataset.image_shape)
-    else:
-        params, _ = run.task.trainable(run.task.initial.variables)
+    params, _ = run.problem.predictor.trained(run.problem.predictor.shapes)
     size = delegation.bytes_per_step(params, lead=0)
     links = [
         (a, b, rates.latency_seconds(a, b) + rates.transfer_seconds(a, b, size))
@@ -88,11 +85,11 @@ def _delegate(run: Run, update_seconds: np.ndarray) -> tuple[np.ndarray, Forward
 def _keeps_objective(run: Run, data: Data) -> bool:
     if not gradient_noise.keeps_weights(run.algorithm, run.network, run.objective.clip_norm):
         return False
-    if run.task is None:
+    if run.problem.loss_fn is None:
         return True
-    item = feeding.make_feed(data, run.config).item
+    item = feeding.make_feed(dataclasses.replace(run, data=data)).item
     shapes = trees.shapes_of_one((item.inputs, item.labels, item.origin[0]))
-    return run.task.parts.subset_form(run.task.initial.variables, *shapes).is_exact
+    return run.parts.subset_form(run.problem.learner.shapes, *shapes).is_exact
 
 
 def _with_note(run: Run, text: str) -> Run:

@@ -5,7 +5,6 @@ would change its model less than the others, and so get only a part of its weigh
 """
 
 import dataclasses
-from fractions import Fraction
 
 import jax
 import jax.numpy as jnp
@@ -15,18 +14,13 @@ from ccl_jax import algorithms
 from ccl_jax.data import feeds
 from ccl_jax.data.partition import Partition
 from ccl_jax.network import Round
-from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.trees import PyTree
 
 
-def make_algorithm(
-    config: Config, objects: Objects, data: Data, steps: int | Fraction
-) -> tuple[algorithms.Algorithm, Data]:
-    """Returns the algorithm for epochs of so many steps, and the data in the order that it needs."""
+def adjust(algorithm: algorithms.Algorithm, data: Data) -> tuple[algorithms.Algorithm, Data]:
+    """Returns the algorithm for these agents, and the data in the order that it needs."""
     name, shards, sizes = data.partition.name, data.partition.indices, data.partition.sizes
-    algorithm = objects.make_algorithm(config, steps, sizes.tolist())
     shares = np.minimum(sizes / feeds.steps_per_epoch(data.partition, data.batch_size), 1)
     is_shuffled = data.privacy is None and data.fixed_steps is None
     is_fedavg, is_diloco = algorithms.has_server_model(algorithm), algorithms.is_diloco(algorithm)

@@ -29,21 +29,24 @@ _CHOSEN = {
 def new_workdir(config: Config) -> str:
     """Returns an unused directory name: runs/<dataset>-<date>-<time>."""
     stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
-    data = config.task or Path(config.dataset).name  # Datasets of the Hub have a "/".
+    data = Path(config.source).name  # Datasets of the Hub have a "/".
     name = Path("runs") / f"{data}-{stamp}"
     others = (Path(f"{name}-{k}") for k in range(2, 1000))
     return str(name if not name.exists() else next(p for p in others if not p.exists()))
 
 
 def needs_fine_tuning_rate(config: Config) -> bool:
-    """Whether a pretrained model has the default rate, which would destroy its features.
-
-    Clipping shrinks private gradients, so private runs on images keep the higher rate.
-    """
+    """Whether a pretrained model has the default rate, which may destroy its features."""
     # `replace` passes on the object of the default, whereas an equal rate from the user is another one.
-    is_default = config.lr is Config.lr
-    keeps_default = config.dp_epsilon is not None and config.task is None
-    return is_default and bool(pretrained.source_of(config.model)) and not keeps_default
+    return config.lr is Config.lr and bool(pretrained.source_of(config.model))
+
+
+def stored_run(config: Config) -> RunDirectory | None:
+    """Returns the run in `config.workdir`, or the first run below it; None if there is none."""
+    if config.workdir is None:
+        return None
+    places = (Path(config.workdir, place) for place in ("", *RunDirectory(config.workdir).below()))
+    return next((RunDirectory(x) for x in places if (x / "config.json").exists()), None)
 
 
 def check_directory(config: Config, directory: RunDirectory) -> Config:

@@ -4,20 +4,16 @@ The estimate uses only shapes, because compiling a step for each candidate would
 """
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
-import jax.numpy as jnp
 
-from ccl_jax import lowering, models
-from ccl_jax.algorithms import Algorithm
-from ccl_jax.data.dataset import Dataset
+from ccl_jax import lowering
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
-from ccl_jax.models import finetuning
-from ccl_jax.network import Network
-from ccl_jax.runs.fine_tuning.backbones import Seen
-from ccl_jax.training import Objective, initial_state
+from ccl_jax.runs.problem import Problem
+from ccl_jax.training.library.step_parts import StepParts
+from ccl_jax.training.stacks import bytes_of
 
 # Besides the state, a step holds the mixed parameters, the gradients and the updates.
 _PARAMETER_COPIES = 3
@@ -56,36 +52,23 @@ def device_bytes(plan: Plan) -> int | None:
     return limit or None
 
 
-def estimate(
-    seen: Seen,
-    algorithm: Algorithm,
-    network: Network,
-    objective: Objective,
-    plan: Plan,
-    batch_size: int,
-) -> StepMemory:
-    """Estimates the memory of a step with these parts of a run, and `batch_size` images per agent."""
-    model, dataset = seen
-    agents, degree = network.topology.agents // plan.blocks, network.topology.degree
+def estimate(problem: Problem, parts: StepParts, plan: Plan, batch_size: int) -> StepMemory:
+    """Estimates the memory of a step, with `batch_size` examples per agent."""
+    learner, topology, objective = problem.learner, parts.network.topology, parts.objective
+    agents, degree = topology.agents // plan.blocks, topology.degree
     batch_size = math.ceil(batch_size / plan.batch_devices)
-    state = initial_state.state_shapes(model, algorithm, network, objective, dataset.image_shape)
-    batches = jax.ShapeDtypeStruct((agents, batch_size, *dataset.image_shape), jnp.float32)
-    cross_gradients = degree if algorithm.combine is not None else 0
+    state = parts.state_shapes(learner.shapes, learner.inputs)
+    cross_gradients = degree if parts.algorithm.combine is not None else 0
 
     copies = _PARAMETER_COPIES + 2 * cross_gradients
-    fixed = (_bytes(state) + copies * _bytes(state.params)) // plan.blocks
+    fixed = (bytes_of(state) + copies * bytes_of(state.params)) // plan.blocks
     # The batches exist before and after augmentation, and once for each neighbour's model.
     uses_neighbors = cross_gradients or objective.reported
-    fixed += (2 + (degree if uses_neighbors else 0)) * _bytes(batches)
-    fixed += _bytes(finetuning.divide(model)[1])
-    if isinstance(dataset, Dataset):
-        fixed += _bytes((dataset.train_images, dataset.test_images))
+    fixed += (
+        (2 + (degree if uses_neighbors else 0)) * agents * batch_size * bytes_of(learner.inputs)
+    )
+    fixed += bytes_of((learner.frozen, learner.train.arrays, learner.test.arrays))
 
     # A forward pass for cross-features frees its activations after a few layers.
     passes = max(1, cross_gradients, degree // 4 if objective.reported else 0)
-    activations = models.forward_bytes(model, dataset.image_shape, batch_size)
-    return StepMemory(agents, fixed, passes * activations)
-
-
-def _bytes(tree: Any) -> int:
-    return sum(math.prod(x.shape) * x.dtype.itemsize for x in jax.tree.leaves(tree))
+    return StepMemory(agents, fixed, passes * max(1, problem.activation_bytes(batch_size)))

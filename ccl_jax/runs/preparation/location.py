@@ -4,20 +4,16 @@
 each keep their own data, provide a subclass as `Data.sites`.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
 
-from ccl_jax.data.dataset import Dataset, StreamedDataset
-from ccl_jax.devices.parallel import Plan
-from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Network
 from ccl_jax.privacy import Mechanism
 from ccl_jax.runs.config import Config
-from ccl_jax.training import evaluation, ridge
-
-PyTree = Any
+from ccl_jax.training import ridge
+from ccl_jax.training.evaluation import Evaluation
 
 
 class DataLocation:
@@ -26,14 +22,11 @@ class DataLocation:
     Attributes:
       shares_models: Whether models may be sent beyond what the algorithm sends, for diagnostics.
       class_totals: `[classes]` training samples of all agents, if the local data do not show them.
-      patients: `[agents]` numbers of patients, if they are protected and the local data do not show
-        them.
       repeats_start: Whether an earlier process may have sent its private sums already.
     """
 
     shares_models: ClassVar[bool] = True
     class_totals: np.ndarray | None = None
-    patients: np.ndarray | None = None
     repeats_start: bool = False
 
     def fit_classifier(
@@ -55,27 +48,9 @@ class DataLocation:
             for parts in zip(*by_agent.values(), strict=True)
         ]
 
-    def make_evaluator(
-        self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
-    ) -> Callable[..., Any]:
-        """Returns `evaluate(params, model_state)` for the stacked models of all agents."""
-        return evaluation.Evaluator(
-            model,
-            dataset,
-            plan=plan,
-            workers=config.workers,
-            max_unreadable=config.max_unreadable,
-            agents_at_once=config.agents_at_once,
-        )
-
-    def own_tests(self) -> dict[int, tuple[int, range]]:
-        """Returns the site and the test images of each agent here; {} if all share the test images."""
-        return {}
-
-    def fetch_models(self, plan: Plan, models: tuple[PyTree, PyTree]) -> dict[str, PyTree]:
-        """Copies the agents' (params, model_state) to the host, as Flax variables."""
-        params, model_state = plan.fetch(models)
-        return {"params": params, **model_state}
+    def make_evaluation(self, usual: Evaluation) -> Any:
+        """Returns the object that computes the recorded keys, with the methods of the `usual` one."""
+        return usual
 
     def describe_exchange(self, config: Config, network: Network) -> str | None:
         """Returns what leaves the owners of the data, if a user needs to know; the step is traced."""

@@ -12,14 +12,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ccl_jax import lowering, models, trees
+from ccl_jax import lowering, models
 from ccl_jax._core import jaxprs
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import model_to_trace, own_code, provenance
+from ccl_jax.runs.preparation import own_code, provenance
 from ccl_jax.runs.preparation._run import Run
-from ccl_jax.runs.preparation.task_model import PreparedTask
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.training import FunctionalModel, custom_loss
+from ccl_jax.training import FunctionalModel
 from ccl_jax.training.library.parameters import Layout
 
 PyTree = Any
@@ -33,16 +32,15 @@ def of(run: Run) -> dict[str, dict[str, str]]:
     objects, checksums = run.objects, {}
     if objects.schedule is not None:
         checksums["schedule"] = _checksum(objects.schedule, jax.ShapeDtypeStruct((), jnp.int32))
-    if run.task is not None:
-        checksums["model or loss"] = _of_task(run.task, run.data.padded_batch_size)
-    if objects.model is not None or objects.optimizer is not None:
-        model, variables, inputs = model_to_trace(run)
-        if objects.model is not None:
-            checksums["model"] = _checksum(model.forward, variables, inputs)
-        if objects.optimizer is not None:
-            trainable = run.task.parts.trainable if run.task else None
-            params = jax.eval_shape(Layout(variables[0], trainable).trained, variables[0])
-            checksums["optimizer"] = _checksum(_first_update(objects.optimizer), params)
+    for name, traced in run.problem.traced_functions(run.data.padded_batch_size).items():
+        checksums[name] = _checksum(*traced)
+    if objects.model is not None:
+        (model, variables), inputs = run.problem.learner.whole, run.problem.learner.inputs
+        checksums["model"] = _checksum(model.forward, variables, inputs)
+    if objects.optimizer is not None:
+        params, _ = run.problem.learner.shapes
+        trained = jax.eval_shape(Layout(params, None).trained, params)
+        checksums["optimizer"] = _checksum(_first_update(objects.optimizer), trained)
     return {"objects": checksums} if checksums else {}
 
 
@@ -61,11 +59,10 @@ def check_unchanged(run: Run) -> None:
 
 def of_own_model(run: Run) -> dict[str, str]:
     """Returns the entry "forward" of `made_with`, or {} unless a user has registered the model."""
-    is_own = any(name.startswith("model ") for name in run.checksums.get("method_code", {}))
-    if not (is_own or (run.task is not None and run.checksums["own_code"])):
+    if not run.problem.has_own_model(run.checksums):
         return {}
-    model, *arguments = model_to_trace(run)
-    return {"forward": _checksum(model.forward, *jax.eval_shape(lambda: arguments))}
+    (model, variables), inputs = run.problem.learner.whole, run.problem.learner.inputs
+    return {"forward": _checksum(model.forward, *jax.eval_shape(lambda: (variables, inputs)))}
 
 
 def check_loaded_model(
@@ -86,19 +83,6 @@ def check_loaded_model(
 def _traces_alike(before: Mapping[str, Any]) -> bool:
     now = provenance.made_with()
     return all(before[name] == now[name] for name in _TRACED_WITH)
-
-
-def _of_task(task: PreparedTask, batch_size: int) -> str:
-    batch = task.dataset.train.batch(np.zeros((1, batch_size), int))
-    mask = np.ones((1, batch_size), bool) if batch.mask is None else batch.mask
-    loss_fn = task.definition.loss_fn
-
-    def losses(variables: PyTree, inputs: PyTree, targets: PyTree, mask: jax.Array) -> PyTree:
-        outputs = task.initial.model.forward(variables, inputs)
-        return outputs if loss_fn is None else custom_loss.call(loss_fn, outputs, targets, mask)[0]
-
-    shapes = trees.shapes_of_one((batch.inputs, batch.labels, mask))
-    return _checksum(losses, task.initial.variables, *shapes)
 
 
 def _first_update(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTree]:

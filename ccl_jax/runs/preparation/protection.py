@@ -1,47 +1,61 @@
-"""Calibrates the privacy mechanism of a run for its images or for its patients."""
+"""Calibrates the privacy mechanism of a run for its examples or for their groups."""
 
 import dataclasses
 import math
 
 import numpy as np
 
+from ccl_jax.data import copies
 from ccl_jax.data.class_weights import BALANCED
-from ccl_jax.data.dataset import (
-    IMAGE,
-    is_grouped_by_user,
-)
+from ccl_jax.data.dataset import IMAGE
 from ccl_jax.devices import hosts
-from ccl_jax.privacy import (
-    Mechanism,
-    for_run,
-    most_agents,
-    require_patients,
-)
+from ccl_jax.privacy import Mechanism, for_run, most_agents
 from ccl_jax.privacy.statistics import CLASS_COUNTS, Releases
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation.run_data import Data, groups_of
-from ccl_jax.runs.preparation.sources import (
-    AnyDataset,
-    stored_run,
-    without_measured_constants,
-)
+from ccl_jax.runs.preparation._workdir import stored_run
+from ccl_jax.runs.preparation.run_data import Data
+from ccl_jax.runs.problem import Problem
 from ccl_jax.runs.storage.directory import RunDirectory
 
 STATISTICS_FILE = "statistics.json"
 
 
-def with_privacy(config: Config, data: Data) -> Data:
+def protect(config: Config, problem: Problem, data: Data) -> Data:
     """Returns the data with the privacy mechanism that the settings ask for, if any."""
-    releases = releases_of(config, data.is_simulated) if has_noisy_classes(config) else None
-    data = dataclasses.replace(data, releases=releases, noisy_class_totals=None)
+    releases = problem.releases
+    if releases is None and has_noisy_classes(config):
+        releases = releases_of(config, data.is_simulated)
     data = dataclasses.replace(
         data,
-        dataset=without_measured_constants(config, data.dataset),
-        privacy=make_mechanism(config, data, _count_patients(config, data)),
+        releases=releases,
+        noisy_class_totals=None,
         budget=config.dp_epsilon,
         init_from=config.init_from,
     )
-    return data.with_noisy_class_totals(data.dataset.train_labels)
+    if config.dp_epsilon is None:
+        return dataclasses.replace(data, privacy=None, terms=None)
+    mechanism = _calibrate(config, data, _count_groups(config, problem, data))
+    data = dataclasses.replace(data, privacy=mechanism)
+
+    positions, groups = np.concatenate(data.local_shards), data.protected_groups
+    holders = None if groups is None else groups[positions]
+    terms = problem.privacy_terms(config, data)._replace(
+        copies=copies.most(problem.copies()[positions], holders),
+        agents=1 if groups is None else most_agents(data.groups_by_agent),
+    )
+    data = dataclasses.replace(data, terms=terms)
+    if releases is None or not has_noisy_classes(config) or not data.is_simulated:
+        return data  # Real sites sum the sizes of their own classes.
+    counts = releases.class_counts(labels_of(problem)[positions], holders, len(data.class_totals))
+    totals = releases.usable_counts(counts, data.partition.agents)
+    return dataclasses.replace(data, noisy_class_totals=totals)
+
+
+def labels_of(problem: Problem) -> np.ndarray:
+    """Returns the class of each training example, which balanced class weights need."""
+    if problem.train.labels is None:
+        raise ValueError("The data do not have one class per example. Remove --class_weights.")
+    return problem.train.labels
 
 
 def has_noisy_classes(config: Config) -> bool:
@@ -72,10 +86,8 @@ def save_releases(directory: RunDirectory, releases: Releases | None) -> None:
         directory.write_json(STATISTICS_FILE, releases.stored)
 
 
-def make_mechanism(config: Config, data: Data, groups: np.ndarray | None) -> Mechanism | None:
+def _calibrate(config: Config, data: Data, groups: np.ndarray | None) -> Mechanism | None:
     """Calibrates a private run, given the `[agents]` numbers of groups if these need protection."""
-    if config.dp_epsilon is None:
-        return None
     sizes, secret = data.partition.sizes, data.privacy is not None and data.privacy.secret
     holders = most_agents(data.groups_by_agent)
     noise = _statistics_noise(config, data.releases)
@@ -99,32 +111,18 @@ def _statistics_noise(config: Config, releases: Releases | None) -> float:
     return releases.noise_multiplier / math.sqrt(len(names)) if names else 0.0
 
 
-def has_patients(dataset: AnyDataset) -> bool:
-    """Whether the groups of a dataset can be people. The users of a folder of images are its sites."""
-    if dataset.train_groups is not None:
-        return True
-    users = groups_of(dataset)
-    return users is not None and not dataset.name.startswith("folder") and len(set(users)) > 1
+def count_protected(config: Config, problem: Problem, data: Data) -> np.ndarray:
+    """Returns `[agents]`, each agent's number of examples, or of groups if these are protected."""
+    groups = _count_groups(config, problem, data)
+    return data.partition.sizes if groups is None else groups
 
 
-def count_protected(config: Config, data: Data) -> np.ndarray:
-    """Returns `[agents]`, each agent's number of images, or of patients if these are protected."""
-    patients = _count_patients(config, data)
-    return data.partition.sizes if patients is None else patients
-
-
-def _count_patients(config: Config, data: Data) -> np.ndarray | None:
-    """Returns `[agents]` numbers of patients; None if these are unknown or need no protection."""
+def _count_groups(config: Config, problem: Problem, data: Data) -> np.ndarray | None:
+    """Returns `[agents]` numbers of groups; None if these are unknown or need no protection."""
     if config.dp_epsilon is None or config.dp_unit == IMAGE:
         return None
-    if data.location.patients is not None:
-        return data.location.patients
-    is_default = config.dp_unit is None
-    if is_default and (data.groups is None or not has_patients(data.dataset)):
+    if data.patients is not None:
+        return data.patients
+    if (groups := problem.groups_to_protect(config, data.partition)) is None:
         return None
-    groups = require_patients(data.groups, f"the dataset {data.dataset.name}")
-    counts = np.array([len(np.unique(groups[shard])) for shard in data.partition.indices])
-    # If every agent is one user, the users are the holders of the data and not their subjects.
-    are_users = data.dataset.train_groups is None or is_grouped_by_user(data.dataset)
-    are_agents = are_users and counts.max() == 1
-    return None if is_default and are_agents else counts
+    return np.array([len(np.unique(groups[shard])) for shard in data.partition.indices])

@@ -5,28 +5,33 @@ and each process reads its own. A resumed run and all its processes must therefo
 """
 
 import functools
+import hashlib
 import importlib.metadata
+import itertools
 import os
 import platform
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import jax
 import numpy as np
 
-from ccl_jax import tasks
 from ccl_jax._core import plain_layers
 from ccl_jax._core.launcher import without_password
+from ccl_jax.data.partition import Partition
 from ccl_jax.devices import environment, hosts
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import pretrained
+from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones, pinning
-from ccl_jax.runs.preparation import _speeds, own_code, stored_data
+from ccl_jax.runs.preparation import own_code
+from ccl_jax.runs.preparation._run import Run
 from ccl_jax.runs.preparation.run_data import Data
+from ccl_jax.runs.problem import Problem
 from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.version import __version__
@@ -70,6 +75,11 @@ _FIXED = {
     "images": "set of inputs",
     "sampled_images": "set of images",
 }
+
+UNKNOWN = "-"
+"""Stands for a part of a checksum that could not be computed. It equals any other."""
+
+_COUNTS = "samples_by_agent_and_class"
 
 # Settings of which each of several processes may have its own.
 _OF_A_PROCESS = (
@@ -136,21 +146,52 @@ def git_commit(checkout: Path) -> str | None:
 
 
 def checksums(
-    config: Config, data: Data, topology: Topology, weights: str | None = None
+    config: Config, problem: Problem, data: Data, network: Network
 ) -> dict[str, dict[str, str]]:
-    """Checksums of what a run trains on, `data`, and of a user's own code.
-
-    That of the `weights` of a pretrained network is known already.
-    """
-    inputs = stored_data.checksums(data)
-    inputs["graph"] = stored_data.digest(_arrays_of_graph(topology))[:12]
-    if isinstance(config.latency_ms, str) and (speeds := _speeds.of(config, data)):
-        links = speeds.for_agents(config.agents).links
-        inputs["links"] = stored_data.digest([links.latency_ms, links.bandwidth_mbps])[:12]
+    """Checksums of what a run trains on, `data`, of a user's own code and of a pretrained model."""
+    inputs = {"split": problem.split_checksum(data.partition), **problem.checksums()}
+    inputs["graph"] = digest(_arrays_of_graph(network.topology))[:12]
+    if isinstance(config.latency_ms, str) and network.speeds:
+        links = network.speeds.for_agents(config.agents).links
+        inputs["links"] = digest([links.latency_ms, links.bandwidth_mbps])[:12]
+    weights, identity = problem.pretrained_checksums()
     if weights:
         inputs["weights"] = weights[:12]
-    method = {"method_code": found} if (found := own_code.method_checksums(config)) else {}
-    return {"data": inputs, "own_code": own_code.file_checksums(config), **method}
+    further = {"method_code": own_code.method_checksums(config), "pretrained": identity}
+    found = {"data": inputs, "own_code": own_code.file_checksums(config)}
+    return found | {name: entries for name, entries in further.items() if entries}
+
+
+def digest(arrays: Iterable[np.ndarray]) -> str:
+    """Returns the SHA-256 of the values of arrays."""
+    checksum = hashlib.sha256()
+    for array in arrays:
+        checksum.update(np.ascontiguousarray(array).data)
+    return checksum.hexdigest()
+
+
+def of_split(examples: Sequence[np.ndarray], shards: Partition) -> str:
+    """Returns the checksum "split", given arrays that identify the training and the test examples."""
+    return digest([*examples, *shards.indices, np.array(list(map(len, shards.indices)))])[:12]
+
+
+def has_same_split(directory: RunDirectory, problem: Problem, data: Data) -> bool:
+    """Whether the labels and the partition are those of a stored run, as far as it has recorded them."""
+    if checksum := directory.made_with().get("data", {}).get("split"):
+        return checksum == problem.split_checksum(data.partition)
+    if not (directory.path / "partition.json").exists():
+        return True
+    return directory.read_json("partition.json").get(_COUNTS) == plain(data.report[_COUNTS])
+
+
+def changed(stored: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    """Returns the names of the checksums that both have, and that differ."""
+
+    def differ(first: str, second: str) -> bool:
+        pairs = itertools.zip_longest(first.split(), second.split())
+        return any(x != y and UNKNOWN not in (x, y) for x, y in pairs)
+
+    return [name for name in now if differ(stored.get(name, now[name]), now[name])]
 
 
 def _arrays_of_graph(topology: Topology) -> Iterator[np.ndarray]:
@@ -191,34 +232,29 @@ def shared_settings(config: Config) -> dict[str, Any]:
     return plain(shared | {"model": pretrained.source_of(config.model) or config.model})
 
 
-def check_unchanged(
-    directory: RunDirectory, checksums: dict[str, dict[str, str]], data: Data
-) -> None:
+def check_unchanged(run: Run) -> None:
     """Raises ValueError if the data, the graph, the model or the method of a stored run have changed.
 
     Other versions or devices only cause a note.
     """
+    directory, checksums = run.directory, run.checksums
     before, path = directory.made_with(), directory.path
     pinning.check_unchanged(directory, checksums.get("pretrained", {}))
-    changed = stored_data.changed(before.get("data", {}), checksums["data"])
-    changed = [name for name in changed if name in _FIXED]
-    if "data" not in before and not stored_data.has_same_split(directory, data):
-        changed.append("split")
+    inputs = [x for x in changed(before.get("data", {}), checksums["data"]) if x in _FIXED]
+    if "data" not in before and not has_same_split(directory, run.problem, run.data):
+        inputs.append("split")
     new_run = f"start a new run from its model with --init_from={path}"
     is_current = formats.has_current_rules(directory.settings())
-    if changed:
-        others = " and another ".join(_FIXED[name] for name in changed)
+    if inputs:
+        others = " and another ".join(_FIXED[name] for name in inputs)
         cause = "" if is_current else ", or this release reads or splits its data differently"
         raise ValueError(
             f"{path} was started with another {others}{cause}. Restore the original inputs, or "
             f"{new_run}."
         )
-    is_task = isinstance(data.dataset, tasks.TaskDataset)
-    if not is_task and (doubt := stored_data.doubt_about_split(directory, data.dataset)):
+    if doubt := run.problem.doubt_about_split(directory):
         raise ValueError(f"{path} {doubt}, so it cannot be resumed. Instead, {new_run}.")
-    if edited := stored_data.changed(
-        before.get("method_code", {}), checksums.get("method_code", {})
-    ):
+    if edited := changed(before.get("method_code", {}), checksums.get("method_code", {})):
         raise ValueError(
             f"The code of the {' and the '.join(edited)} has changed since {path} was started, so "
             f"resuming would mix two methods. Restore the original code, or {new_run}."

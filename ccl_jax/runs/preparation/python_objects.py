@@ -16,12 +16,13 @@ import optax
 from flax import linen as nn
 
 from ccl_jax import algorithms, graphs, models
-from ccl_jax.algorithms import optimizers, tree_all_reduce
+from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import nnx_models
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation._workdir import as_begun
 from ccl_jax.runs.storage.directory import RunDirectory
+from ccl_jax.training import procedure
 from ccl_jax.training.library.train_step import _topology_for
 
 PLACEHOLDER = "object"
@@ -48,19 +49,23 @@ class Objects:
                 f"Python. Pass the same again: ccl_jax.train(config, {keywords})."
             )
 
-    def make_algorithm(
+    def algorithm(
         self, config: Config, epoch_steps: int | Fraction = 1, sizes: Sequence[int] | None = None
-    ) -> algorithms.Algorithm:
-        """Builds the algorithm of a run, whose agents have these numbers of training examples."""
+    ) -> tuple[procedure.AlgorithmLike, dict[str, Any]]:
+        """Returns the algorithm and its hyperparameters, for agents with so many training examples."""
         options = config.hyperparameters(epoch_steps)
         if "client_sizes" in algorithms.get(config.algorithm).hyperparameters:
             # Before the data are read, the algorithm is only built to check its settings.
             options.setdefault("client_sizes", tuple(sizes or [1] * config.agents))
         if self.optimizer is None:
-            return algorithms.get(config.algorithm).make(**options)
+            return config.algorithm, options
         if config.algorithm != "optax":
-            return algorithms.create(config.algorithm, **options | {"optimizer": self.optimizer})
-        return optimizers._from_transformation(self.optimizer, options.get("gossip_rate", 1.0))
+            return config.algorithm, options | {"optimizer": self.optimizer}
+        return self.optimizer, {name: options[name] for name in options.keys() & {"gossip_rate"}}
+
+    def make_algorithm(self, config: Config) -> algorithms.Algorithm:
+        """Builds the algorithm before the data are read."""
+        return procedure.build_algorithm(*self.algorithm(config))
 
 
 def placeholders(config: Config) -> list[str]:
@@ -78,8 +83,6 @@ def collect(
     config: Config, model: Any, optimizer: Any, schedule: Any, topology: Any
 ) -> tuple[Config, Objects]:
     """Checks the arguments of `train`; returns the settings with placeholders, and the objects."""
-    if config.task is not None and model is not None:
-        raise ValueError(f"The task {config.task} has its own model. Remove the argument model.")
     given = {"model": model, "schedule": schedule, "topology": topology}
     names = {name: value for name, value in given.items() if isinstance(value, str)}
     config = config.replace(**names)
@@ -125,18 +128,6 @@ def as_model(model: Any) -> Any:
         f"model is {what}. Pass an instance of flax.linen.Module or flax.nnx.Module; for a plain "
         "function, use ccl_jax.make_train_step."
     )
-
-
-def check_logits(model: Any, image_shape: tuple[int, int, int], num_classes: int) -> None:
-    """Raises ValueError unless a model returns one logit for each class of the data."""
-    inputs = jax.ShapeDtypeStruct((1, *image_shape), jnp.float32)
-    variables = models.shapes(model, image_shape)
-    _, logits = jax.eval_shape(lambda *args: models.apply_eval(model, *args), *variables, inputs)
-    if logits.shape[-1] != num_classes:
-        raise ValueError(
-            f"{models._name(model)} returns {logits.shape[-1]} logits, but the data have "
-            f"{num_classes} classes. Give its last layer {num_classes} outputs."
-        )
 
 
 def _check_unset(config: Config, argument: str, names: tuple[str, ...], fix: str) -> None:

@@ -1,4 +1,4 @@
-"""The result of each client of a task, for the summary and the terminal."""
+"""The result of each client, for the summary and the terminal."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from ccl_jax.tasks import TaskDataset
+from ccl_jax.runs.preparation import Run
 from ccl_jax.training.metrics import Metric
 
 Results = dict[str, dict[str, Any]]
@@ -14,25 +14,18 @@ Results = dict[str, dict[str, Any]]
 _MOST_LISTED = 5
 
 
-def describe(
-    dataset: TaskDataset,
-    metrics: Sequence[Metric],
-    agent_of: Mapping[str, int],
-    scores: Mapping[int, Mapping[str, float]],
-) -> Results:
-    """Returns the entry "clients" of a summary, which lists every client.
-
-    Args:
-      dataset: The examples, whose test examples have clients.
-      metrics: The metrics of the task.
-      agent_of: The agent of each client that has one, by name.
-      scores: The result of `Evaluator.by_client`.
-    """
-    assert dataset.test.clients is not None
-    sizes = np.bincount(dataset.test.clients, minlength=len(dataset.client_names))
+def describe(run: Run, scores: Mapping[int, Mapping[str, float]]) -> Results:
+    """Returns the entry "clients" of a summary, given the result of `Evaluation.by_client`."""
+    problem, metrics, agent_of = (
+        run.problem,
+        run.config.metrics(),
+        run.data.report["agent_by_client"],
+    )
+    assert problem.test.clients is not None
+    sizes = np.bincount(problem.test.clients, minlength=len(problem.client_names))
     untested = {metric.name: math.nan for metric in metrics}
     results = {}
-    for client, name in enumerate(dataset.client_names):
+    for client, name in enumerate(problem.client_names):
         model = "own" if name in agent_of else "consensus"
         results[name] = {
             "agent": agent_of.get(name),

@@ -6,14 +6,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.runs.preparation.task_model import PreparedTask
+from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.statistics import CANNOT_TELL, NO_DIFFERENCE, Difference
 from ccl_jax.runs.summary import number_format
 from ccl_jax.training import class_metrics, jackknife, scores
-from ccl_jax.training.group_scorer import GroupScorer, stack_of_one
 from ccl_jax.training.metrics import ACCURACY, Metric
-from ccl_jax.training.scorer import Scorer, Variables
+from ccl_jax.training.scorer import Variables
 
 BETTER_TOGETHER, BETTER_ALONE = "better together", "better alone"
 
@@ -67,43 +66,40 @@ class Measured(NamedTuple):
 
 
 class TestSets:
-    """Scores models of a task on subsets of its test examples, each given by its positions."""
+    """Scores models of a run on disjoint subsets of its test examples, each given by its positions."""
 
-    def __init__(self, task: PreparedTask, subsets: Sequence[np.ndarray]) -> None:
-        test, definition, variables = task.dataset.test, task.definition, task.initial.variables
-        self._test, self._metrics, self._subsets = test, definition.metrics, subsets
-        self._scorer = Scorer.of(
-            task.parts, variables, test, definition.metrics, definition.eval_batch_size
-        )
-        part_of = jackknife.assign(test.size, test.groups, test.clients)
-        cells = [x[part_of[x] == part] for x in subsets for part in range(jackknife.PARTS)]
-        self._groups = GroupScorer(self._scorer, variables, test, {"cells": cells})
+    def __init__(self, run: Run, subsets: Sequence[np.ndarray]) -> None:
+        self._evaluator, self._metrics = run.evaluation.evaluator, run.config.metrics()
+        self._test, self._subsets = run.problem.test, subsets
+        self._part_of = jackknife.assign(self._test.size, self._test.groups, self._test.clients)
+        self._cells = np.full(self._test.size, -1)
+        for number, subset in enumerate(subsets):
+            self._cells[subset] = number * jackknife.PARTS + self._part_of[subset]
 
     def measure(
-        self, variables: Variables, unions: Sequence[Sequence[int]]
+        self, trained: Variables, unions: Sequence[Sequence[int]]
     ) -> list[dict[str, Measured]]:
         """Returns the metrics of a model, by name, for each union of the subsets with these indices."""
-        cells = self._groups.calibrate(variables)("cells", stack_of_one(variables), 0)
-        parts, results = range(jackknife.PARTS), []
+        results = self._evaluator.of_one(trained)
+        rows, found = results.of_consensus(self._cells), []
         for union in unions:
-            by_part = [scores.join([cells[x * len(parts) + k] for x in union]) for k in parts]
-            rests = [by_part, *(by_part[:k] + by_part[k + 1 :] for k in parts)]
-            values = [self._compute(scores.join(rest)) for rest in rests]
             positions = np.concatenate([self._subsets[x] for x in union])
-            results.append(
+            rests = (positions[self._part_of[positions] != x] for x in range(jackknife.PARTS))
+            values = [self._compute(results.totals(rows, x)) for x in (positions, *rests)]
+            found.append(
                 {
-                    x.name: Measured(
-                        np.array([found.get(x.name, math.nan) for found in values]),
-                        *self._size(x, positions),
+                    metric.name: Measured(
+                        np.array([each.get(metric.name, math.nan) for each in values]),
+                        *self._size(metric, positions),
                     )
-                    for x in self._metrics
+                    for metric in self._metrics
                 }
             )
-        return results
+        return found
 
     def _compute(self, totals: scores.Totals) -> scores.Scores:
         is_empty = not totals.sums["loss"][:, 1].any()
-        return {} if is_empty else self._scorer.compute(totals, scores.apply_if_defined)
+        return {} if is_empty else self._evaluator.scorer.compute(totals, scores.apply_if_defined)
 
     def _size(self, metric: Metric, positions: np.ndarray) -> tuple[int, bool]:
         groups = positions if self._test.groups is None else self._test.groups[positions]

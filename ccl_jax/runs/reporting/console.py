@@ -225,7 +225,7 @@ class Reporter:
         keys = {"local": f"local_{metric.name}_mean", "consensus": f"consensus_{metric.name}"}
         if keys["local"] in row:
             self._evaluation_seconds = min(paused, self._evaluation_seconds or paused)
-        row |= feeding.throughput(self._run.data, self._feed, row)
+        row |= feeding.throughput(self._run, self._feed, row)
         self.rows.append(row)
         self._run.directory.log(row)
         self._board(row)
@@ -245,17 +245,11 @@ def _evaluations_by_step(run: Run, feed: Feed, options: loop.Options) -> list[in
     return regular + [run.steps] * at_the_end
 
 
-def examples_per_evaluation(run: Run) -> int:
-    """Returns the forward passes of the tested agents and the consensus model on all test examples."""
-    agents = len(run.task.evaluator.local_agents) if run.task else run.config.agents
-    return (agents + 1) * run.test_size
-
-
 def _steps_per_evaluation(run: Run) -> float:
     """How many training steps cost as many forward passes as one evaluation."""
     config = run.config
     passes_per_image = run.objective.passes(run.network.topology.degree, crossed=False)
-    return examples_per_evaluation(run) / (passes_per_image * config.agents * config.batch_size)
+    return run.examples_per_evaluation / (passes_per_image * config.agents * config.batch_size)
 
 
 def _is_shown(config: Config) -> bool:
@@ -274,12 +268,7 @@ def opening(run: Run, parameters: int) -> str:
     graph = f" on {run.network.topology.name}"
     if method.ignores_graph:
         graph = " (ignores the graph)"
-    size = count(parameters, "parameter")
-    subject = (
-        f"task {run.task.definition.name}, {size}"
-        if run.task
-        else f"{config.model}, {size}; {config.dataset}"
-    )
+    subject = run.problem.describe(count(parameters, "parameter"))
     return (
         f"{config.label}{graph}, {count(config.agents, 'agent')}; {subject}; "
         f"{count(devices, device)} ({kind}); {count(run.steps, 'step')} in {count(epochs, 'epoch')}"

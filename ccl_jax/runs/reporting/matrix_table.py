@@ -2,7 +2,7 @@
 
 from ccl_jax import algorithms
 from ccl_jax.algorithms import FLATTEN
-from ccl_jax.runs.preparation import Run, model_to_trace
+from ccl_jax.runs.preparation import Run
 
 
 def write_matrix_axes(run: Run) -> None:
@@ -12,6 +12,6 @@ def write_matrix_axes(run: Run) -> None:
     overrides = settings.get("matrix_axes", FLATTEN)
     if overrides == FLATTEN:
         return
-    model, variables, inputs = model_to_trace(run)
+    (model, variables), inputs = run.problem.learner.whole, run.problem.learner.inputs
     axes = algorithms.trace_matrix_axes(model.train, *variables, inputs)
     run.directory.write_text("matrix_axes.txt", f"{axes.override(overrides)}\n")

@@ -15,7 +15,7 @@ import numpy as np
 
 from ccl_jax import privacy
 
-FORMAT = 10
+FORMAT = 11
 
 PRIVACY_DEFAULTS = {"dp_delta": 1e-5, "dp_unit": "image", "dp_secret": False}
 """The values of the privacy settings that were not passed, up to format 8. Format 9 stores None."""
@@ -46,6 +46,16 @@ def of(settings: Mapping[str, Any]) -> int:
 def has_current_rules(stored: Mapping[str, Any]) -> bool:
     """Whether a run was started with today's rules for reading, splitting and training."""
     return of(stored) >= 9
+
+
+def separates_copies_of_floats(stored: Mapping[str, Any]) -> bool:
+    """Whether a run on arrays of floats keeps copies on one side of its split, as since format 11."""
+    return of(stored) >= 11
+
+
+def task(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Migrates task.json. Up to format 10, the split of a task ignored copies."""
+    return {"separates_copies": False, **stored}
 
 
 def settings(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -246,7 +256,7 @@ def arrays(found: Arrays, wanted: Mapping[str, Any]) -> Arrays:
     """
     if ".memory.fresh" in wanted and ".memory.fresh" not in found:
         found = _d2(_named_memory(found, wanted), wanted)
-    return _with_contacts(_with_laps(found, wanted), wanted)
+    return _with_remainders(_with_contacts(_with_laps(found, wanted), wanted), wanted)
 
 
 def frozen_params(found: Arrays, names: Iterable[str]) -> Arrays:
@@ -271,6 +281,14 @@ def without_frozen(found: Arrays, wanted: Mapping[str, Any], names: Iterable[str
     )
     renamed = dict(zip(old, new, strict=False))
     return {renamed.get(name, name): x for name, x in found.items() if name not in frozen}
+
+
+def _with_remainders(found: Arrays, wanted: Mapping[str, Any]) -> Arrays:
+    """Up to format 10, only tasks kept the rounding errors of 16-bit parameters."""
+    names = [name for name in wanted if name.startswith(".kept['rounding'][")]
+    if any(name.startswith(".kept['rounding'][") for name in found):
+        return found
+    return {name: np.zeros(wanted[name].shape, np.float32) for name in names} | found
 
 
 def _with_contacts(found: Arrays, wanted: Mapping[str, Any]) -> Arrays:

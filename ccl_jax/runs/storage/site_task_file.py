@@ -64,13 +64,17 @@ def write_models(directory: RunDirectory, own: Variables, consensus: Variables, 
         saved.save(_as_state(both), Progress(step=row["step"], rows=(row,)))
 
 
-def read_models(directory: RunDirectory, shapes: Variables) -> tuple[Variables, Variables, Row]:
-    """Returns the arguments of `write_models`, given the shapes of one model."""
-    saved = Checkpoints(directory.path / RESULT)
-    if not saved.steps():
+def check_finished(directory: RunDirectory) -> None:
+    """Raises ValueError unless the final models have been written."""
+    if not Checkpoints(directory.path / RESULT).steps():
         raise ValueError(
             f"The run in {directory.path} has not finished. To finish it, repeat this site's command."
         )
+
+
+def read_models(directory: RunDirectory, shapes: Variables) -> tuple[Variables, Variables, Row]:
+    """Returns the arguments of `write_models`, given the shapes of one model."""
+    saved = Checkpoints(directory.path / RESULT)
     step = saved.choose("last")
     both = jax.tree.map(lambda x: jax.ShapeDtypeStruct((2, *x.shape), x.dtype), shapes)
     state = saved.read(step, _as_state(both))

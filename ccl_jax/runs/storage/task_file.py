@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.training.metrics import Metric
 
@@ -31,6 +32,7 @@ class TaskFile(NamedTuple):
       columns: The names of the columns of any tables among the inputs.
       preprocessing: The argument of `Task.for_data`.
       profile: The fields of the `Profile` of the training examples.
+      separates_copies: Whether the split keeps the copies of an example on one side.
     """
 
     metrics: tuple[Metric, ...]
@@ -40,28 +42,21 @@ class TaskFile(NamedTuple):
     columns: Mapping[str, list[str]] = {}
     preprocessing: Mapping[str, Any] | None = None
     profile: Mapping[str, Any] = {}
+    separates_copies: bool = True
 
 
-def write(
-    directory: RunDirectory,
-    metrics: Sequence[Metric],
-    chance: Mapping[str, float],
-    inputs: PyTree,
-    sums: Sequence[PyTree] = (),
-    columns: Mapping[str, list[str]] | None = None,
-    profile: Mapping[str, Any] | None = None,
-    preprocessing: Mapping[str, Any] | None = None,
-) -> None:
-    """Writes the file, given an example batch of inputs."""
+def write(directory: RunDirectory, content: TaskFile) -> None:
+    """Writes the file. The `inputs` may be an example batch, and the `sums` any pytrees."""
     try:
-        shapes = _encode(inputs)
+        shapes = _encode(content.inputs)
     except TypeError:
         shapes = None
-    described = [metric.to_json() for metric in metrics]
-    stored = {"metrics": described, "chance": chance, "inputs": shapes, "columns": columns or {}}
-    stored["profile"] = profile or {}
-    stored |= {} if preprocessing is None else {"preprocessing": preprocessing}
-    directory.write_json(NAME, stored | {"sums": [jax.tree.leaves(x) for x in sums]})
+    stored = content._asdict() | {
+        "metrics": [metric.to_json() for metric in content.metrics],
+        "inputs": shapes,
+        "sums": list(map(jax.tree.leaves, content.sums)),
+    }
+    directory.write_json(NAME, stored)
 
 
 def read(directory: RunDirectory) -> TaskFile | None:
@@ -69,7 +64,7 @@ def read(directory: RunDirectory) -> TaskFile | None:
     if not (directory.path / NAME).exists():
         return None
     try:
-        stored = directory.read_json(NAME)
+        stored = formats.task(directory.read_json(NAME))
         metrics = tuple(Metric(**entry) for entry in stored["metrics"])
         return TaskFile(
             metrics,
@@ -79,6 +74,7 @@ def read(directory: RunDirectory) -> TaskFile | None:
             stored.get("columns", {}),
             stored.get("preprocessing"),
             stored.get("profile", {}),
+            stored["separates_copies"],
         )
     except (KeyError, TypeError, ValueError, AttributeError):
         raise ValueError(f"{directory.path / NAME} is damaged. Restore it.") from None

@@ -13,6 +13,7 @@ import numpy as np
 from ccl_jax._core import messages
 from ccl_jax._core.batch import Batch
 from ccl_jax.data import feeds, site_batches
+from ccl_jax.data.examples import Reader
 from ccl_jax.privacy import Guarantee, Mechanism
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.arrays import _columns, _reading
@@ -78,7 +79,7 @@ class OrderedData(NamedTuple):
       flags: The flags that connect the site, which are saved for --resume.
     """
 
-    examples: examples.Examples
+    examples: Reader
     given: Any
     steps: int
     order: Callable[[int], tuple[np.ndarray, np.ndarray]]
@@ -262,8 +263,8 @@ class HeldOutData:
 
     def __init__(self, data: Any) -> None:
         _check_marked_gaps("validation", data)
-        self.examples: examples.Examples | None = data
-        is_checked = isinstance(data, examples.Examples)  # As those of a task are.
+        self.examples: Reader | None = data
+        is_checked = isinstance(data, Reader)  # As those of a task are.
         try:
             if data is not None and not is_checked:
                 self.examples = examples.held_out("validation", data)
@@ -315,7 +316,7 @@ def _must_repeat_first_epoch(data: Any, needs_fixed_order: bool) -> bool:
     return True
 
 
-def _scan(name: str, data: examples.Examples, groups: np.ndarray | None) -> Scan:
+def _scan(name: str, data: Reader, groups: np.ndarray | None) -> Scan:
     """Reads all data, and does so twice if they may be random. Refuses missing targets."""
 
     def scan_once() -> Scan:

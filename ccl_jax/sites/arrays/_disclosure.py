@@ -4,6 +4,7 @@ import dataclasses
 from collections.abc import Sequence
 
 from ccl_jax import privacy
+from ccl_jax.data import copies
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites.arrays import _description
 from ccl_jax.sites.arrays._data import SiteData
@@ -56,18 +57,19 @@ def of_run(
         return Disclosure("run", contents, obstacles, remedy), None
     remedy = "remove share_validation=True at every site" * any(x.risk for x in contents)
     sent = Disclosure("run", contents, obstacles, remedy, is_private=True)
-    taken, copies = dataclasses.replace(mechanism, steps=steps), _most_copies(mechanism, data)
-    stated = privacy.guarantee_of_task(taken, taken.epsilon(), 1, copies, _ASSUMPTION)
+    taken, most = dataclasses.replace(mechanism, steps=steps), _most_copies(mechanism, data)
+    terms = privacy.Terms.of_task(mechanism.group_size is not None, _ASSUMPTION, copies=most)
+    stated = privacy.guarantee(taken, taken.epsilon(), terms)
     if stored_sums.texts(directory, with_exact=True):
         stated = privacy.not_private(stated, privacy.EXACT_SUMS)
         sent = sent._replace(
             remedy="replace sum_over_sites by public constants, in a new --workdir"
         )
-    return sent.with_guarantee(stated, privacy.Spending(taken, stated.unit, copies)), stated
+    return sent.with_guarantee(stated, privacy.Spending(taken, stated.unit, most)), stated
 
 
 def _most_copies(mechanism: privacy.Mechanism, data: SiteData) -> int:
     if mechanism.group_size is not None:
         return 1
     with data.reader.lock:
-        return privacy.most_copies(privacy.records_of(data.examples.take, data.examples.size))
+        return copies.most(*copies.find([data.examples]))

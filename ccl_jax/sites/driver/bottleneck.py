@@ -11,8 +11,8 @@ from ccl_jax import algorithms
 from ccl_jax.algorithms import Method
 from ccl_jax.network import Network
 from ccl_jax.sites._transport.timing import LinkReport, Report
-from ccl_jax.training import assemble
 from ccl_jax.training.objective import Objective
+from ccl_jax.training.procedure import assemble
 
 # A delay gets no advice if it is below this share of a step, or within the jitter of thread scheduling.
 _NOTABLE_SHARE, NOTABLE_SECONDS = 0.2, 0.01

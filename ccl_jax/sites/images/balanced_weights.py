@@ -61,4 +61,4 @@ def _totals(run: Run, exchange: Exchange, is_repeated: bool) -> np.ndarray:
 def weighted(run: Run, weights: Sequence[Any]) -> Run:
     """Returns the run with these class weights, which may be traced."""
     objective = dataclasses.replace(run.objective, class_weights=tuple(weights))
-    return dataclasses.replace(run.with_seen(run.seen), objective=objective)
+    return run.with_procedure(objective=objective)

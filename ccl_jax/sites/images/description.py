@@ -5,7 +5,6 @@ the sites by one value, `Sites`, and the training step sees only the batches of 
 """
 
 import dataclasses
-import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
@@ -15,10 +14,10 @@ import numpy as np
 from ccl_jax._core import randomness
 from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.data import feeds, partition, site_batches
-from ccl_jax.data.dataset import Dataset, Origins, StreamedDataset
+from ccl_jax.data.dataset import Dataset, Origins
+from ccl_jax.data.examples import positions_by
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
-from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Network
 from ccl_jax.privacy import (
     OF_EACH_SITE,
@@ -28,8 +27,9 @@ from ccl_jax.privacy import (
     require_patients,
     share_of_noise,
 )
+from ccl_jax.runs.adapters import images as image_adapter
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import Run, own_code, protection, provenance, run_data
+from ccl_jax.runs.preparation import Run, own_code, provenance, run_data
 from ccl_jax.runs.preparation.location import DataLocation
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites import defaults
@@ -44,8 +44,9 @@ from ccl_jax.sites.driver.step.secure_sums import (
     with_shared_noise,
 )
 from ccl_jax.sites.images import disclosure, site_classes, site_images
-from ccl_jax.sites.images.scoring import Evaluator
+from ccl_jax.sites.images.scoring import SiteEvaluation
 from ccl_jax.training import evaluation, ridge, secure_sums
+from ccl_jax.training.evaluator import Evaluator
 
 # Every site allocates an index for each image of every other site.
 _MAX_IMAGES = 1 << 25
@@ -55,8 +56,6 @@ _OF_A_SITE = (
     *("dataset", "labels", "label_column", "group_column", "site_column", "image_size"),
     "skip",
 )
-
-PyTree = Any
 
 
 class Site(NamedTuple):
@@ -170,28 +169,16 @@ class Sites(DataLocation):
         groups = [with_shared_noise([0], std, len(self.all)), Group([1, 2])]
         return SecureSums(self.exchange, Protection.PRIVATE).total("feature mean", by_site, groups)
 
-    def make_evaluator(
-        self, config: Config, model: Model, dataset: Dataset | StreamedDataset, plan: Plan
-    ) -> Evaluator:
-        """Each model is evaluated at its own site."""
-        assert isinstance(dataset, Dataset)
-        agents, tests = [site.agents for site in self.all], dict(self.own_tests().values())
-        return Evaluator(
-            model, dataset, agents, tests, self.batch_sizes, self.exchange, self.keeps_scores
-        )
+    def make_evaluation(self, usual: evaluation.Evaluation) -> SiteEvaluation:
+        return self.evaluation_with(usual.evaluator)
 
-    def own_tests(self) -> dict[int, tuple[int, range]]:
+    def evaluation_with(self, evaluator: Evaluator) -> SiteEvaluation:
         """The test images in this process are those of its sites, one site after another."""
-        ends = itertools.accumulate((self.all[site].tests for site in self.here), initial=0)
-        tests = dict(
-            zip(self.here, itertools.starmap(range, itertools.pairwise(ends)), strict=True)
+        site_of = np.repeat(self.here, [self.all[site].tests for site in self.here])
+        agents, tests = [site.agents for site in self.all], positions_by(site_of)
+        return SiteEvaluation(
+            evaluator, agents, tests, self.batch_sizes, self.exchange, self.keeps_scores
         )
-        sites = self.of_agents.tolist()
-        return {agent: (site, tests[site]) for agent, site in enumerate(sites) if site in tests}
-
-    def fetch_models(self, plan: Plan, models: tuple[PyTree, PyTree]) -> dict[str, PyTree]:
-        """Sites keep their models, so the result is empty."""
-        return {}
 
     def describe_exchange(self, config: Config, network: Network) -> str:
         """Lists everything that a site sends."""
@@ -242,13 +229,13 @@ def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
         "class_counts": counts.tolist() if disclosure.sends_class_counts(config) else [],
     }
     is_default = config.dp_epsilon is not None and config.dp_unit is None
-    if config.dp_unit == PATIENT or (is_default and protection.has_patients(dataset)):
+    if config.dp_unit == PATIENT or (is_default and image_adapter.has_patients(dataset)):
         if config.agents > 1:
             raise ValueError(
                 "To protect patients, a site must have one agent, so that each patient's images stay "
                 "together. Remove --agents."
             )
-        groups = require_patients(run_data.groups_of(dataset), "one of the sites")
+        groups = require_patients(image_adapter.groups_of(dataset), "one of the sites")
         facts["patients"] = len(np.unique(groups))
     if (colluders := colluders_of(config.dp_noise, config.dp_colluders)) is not None:
         if config.agents > 1:
@@ -370,7 +357,7 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
     agents = sites.agents_here
     known = partition.Partition("sites", tuple(held[agent] for agent in agents))
     domains = np.repeat(sites.here, [len(each.train_labels) for each in own])
-    report = run_data.describe(known, dataset, domains, np.zeros(len(domains), bool))
+    report = image_adapter.describe(known, dataset, domains, np.zeros(len(domains), bool))
     report |= {"agents": agents, "domains": [site.name for site in sites.all]}
     if sites.batch_sizes:
         report["site_batch_sizes"] = sorted(sites.batch_sizes.items())
@@ -379,10 +366,9 @@ def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data
         *site_classes.notes({site.name: site.classes for site in sites.all}),
         *notes,
     ]
-    groups = run_data.groups_of(dataset)
-    return run_data.Data(
-        dataset, every, (), (), report, tuple(notes), batch_size, sites, None, groups
-    )
+    groups = image_adapter.groups_of(dataset)
+    divided = (every, report, tuple(notes), batch_size)
+    return run_data.Data(dataset, len(domains), groups, *divided, sites, sites.patients)
 
 
 def choose_batch_size(
@@ -436,7 +422,7 @@ def _join(own: Sequence[Dataset], names: tuple[str, ...]) -> Dataset:
 
 def _join_users(own: Sequence[Dataset]) -> np.ndarray | None:
     """The users of several sites' arrays. At a site without them, each image is its own user."""
-    known = [each.users if protection.has_patients(each) else None for each in own]
+    known = [each.users if image_adapter.has_patients(each) else None for each in own]
     if all(users is None for users in known):
         return None
     names = []

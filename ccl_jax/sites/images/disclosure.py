@@ -3,8 +3,9 @@
 from ccl_jax import privacy
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.network import Network
+from ccl_jax.runs.adapters.images import first_classifier
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import first_classifier, run_data
+from ccl_jax.runs.preparation import run_data
 from ccl_jax.sites import defaults
 from ccl_jax.sites.driver import consent, disclosure
 from ccl_jax.sites.driver.connection import Connection
@@ -41,9 +42,9 @@ def of_run(config: Config, connection: Connection) -> Disclosure:
 
 def with_guarantee(planned: Disclosure, data: run_data.Data) -> Disclosure:
     """Completes the result of `of_run`, once the run is built for all sites."""
-    if data.privacy is None or data.guarantee is None:
+    if data.privacy is None or data.guarantee is None or data.terms is None:
         return planned
-    spending = privacy.Spending(data.privacy, data.guarantee.unit, data.copies)
+    spending = privacy.Spending(data.privacy, data.guarantee.unit, data.terms.copies)
     return planned.with_guarantee(data.guarantee, spending)
 
 

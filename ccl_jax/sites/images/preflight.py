@@ -7,7 +7,8 @@ import jax
 
 from ccl_jax import models
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.runs import preparation, trackers, warm_start
+from ccl_jax.runs import api, trackers
+from ccl_jax.runs.adapters import images
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.storage.directory import RunDirectory
@@ -30,16 +31,16 @@ def check(config: Config, dataset: Dataset | None, connection: Connection) -> No
     if directory.path.is_dir():
         with directory.lock():
             pass
-    preparation.check_settings(config.replace(agents=sum(connection.agents)))
+    api.check_settings(config.replace(agents=sum(connection.agents)))
     if connection.site_batch_size is not None:
         description.check_site_batch_size(config, connection.site_batch_size)
     trackers.check_installed(["tensorboard"] * config.tensorboard)
     if config.init_from:
-        warm_start.read(config.init_from)
+        api.make_request(config, directory).earlier()
     model_bytes = 0
     if dataset is not None:
         _check_agents(config, dataset)
-        model = preparation.make_model(config, max(2, dataset.num_classes))
+        model = images.make_model(config, max(2, dataset.num_classes))
         leaves = jax.tree.leaves(models.shapes(model, dataset.image_shape))
         model_bytes = sum(x.size * x.dtype.itemsize for x in leaves)
     # The last checkpoint has at least the agents' models and the consensus model.
@@ -56,8 +57,8 @@ def _check_unused(directory: RunDirectory) -> None:
 
 
 def _check_agents(config: Config, dataset: Dataset) -> None:
-    images = len(dataset.train_labels)
-    if images < config.agents:
+    size = len(dataset.train_labels)
+    if size < config.agents:
         raise ValueError(
-            f"This site has {images} training images for {config.agents} agents. Pass fewer --agents."
+            f"This site has {size} training images for {config.agents} agents. Pass fewer --agents."
         )

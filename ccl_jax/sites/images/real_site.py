@@ -11,7 +11,7 @@ from ccl_jax._core.settings import AUTO
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.config import MAY_DIFFER, Config
-from ccl_jax.runs.preparation import Run, run_data, stored_data
+from ccl_jax.runs.preparation import Run, provenance, run_data
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.sites._transport import failures, frames
 from ccl_jax.sites.driver import recovery, rehearsal, run_identity
@@ -207,7 +207,7 @@ def _resumed_record(directory: RunDirectory, connection: Connection) -> SiteReco
 
 
 def _digest(dataset: Dataset) -> str:
-    images = stored_data.digest([dataset.train_images, dataset.test_images])
+    images = provenance.digest([dataset.train_images, dataset.test_images])
     labels = [dataset.train_labels.tolist(), dataset.test_labels.tolist()]
     return hashlib.sha256(frames.encode_json([images, labels, dataset.class_names])).hexdigest()
 

@@ -18,7 +18,7 @@ from ccl_jax.network import Network, Traffic
 from ccl_jax.network.traffic import all_reduce_bytes, all_reduce_rounds, message_bytes
 from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting.console import Reporter
 from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
@@ -51,7 +51,7 @@ def make_program(run: Run, feed: Feed, rollbacks: int = 0) -> Program:
     def step(
         network: Network, state: TrainState, constants: Any, item: Any
     ) -> tuple[TrainState, StepMetrics]:
-        at_site = dataclasses.replace(run.with_seen(run.seen), network=network)
+        at_site = run.with_procedure(network=network)
         site_feed: Any = _FeedOfSite(feed, network.block().ids)
         data_step = _make_data_step(at_site, site_feed, rollbacks)
         if run.config.on_divergence == "skip":
@@ -65,15 +65,13 @@ def make_program(run: Run, feed: Feed, rollbacks: int = 0) -> Program:
 
 
 def _make_data_step(run: Run, feed: Feed, rollbacks: int) -> programs.Step:
-    """Like `ImageFitter.make_data_step`, with the class weights of the state if it has any."""
+    """Like `Fitter.make_data_step`, with the class weights of the state if it has any."""
 
     def data_step(state: TrainState, constants: Any, item: Any) -> tuple[TrainState, StepMetrics]:
         if (weights := state.kept.get(CLASS_WEIGHTS)) is None:
-            return ImageFitter(run, feed).make_data_step(rollbacks)(state, constants, item)
+            return Fitter(run, feed).make_data_step(rollbacks)(state, constants, item)
         weighted = balanced_weights.weighted(run, weights[0])
-        state, metrics = ImageFitter(weighted, feed).make_data_step(rollbacks)(
-            state, constants, item
-        )
+        state, metrics = Fitter(weighted, feed).make_data_step(rollbacks)(state, constants, item)
         return state._replace(kept=state.kept | {CLASS_WEIGHTS: weights}), metrics
 
     return data_step
@@ -89,7 +87,7 @@ class _FeedOfSite:
         return getattr(self._feed, name)
 
 
-class Training(ImageFitter):
+class Training(Fitter):
     """Computes the steps of the sites in this process. `Fitter` documents the methods.
 
     Args:
@@ -112,15 +110,14 @@ class Training(ImageFitter):
         return feed
 
     @functools.cached_property
-    def evaluator(self) -> scoring.Evaluator:
+    def evaluation(self) -> scoring.SiteEvaluation:
         """Evaluates each model at its own site."""
-        return self.sites.make_evaluator(self.run.config, *self.run.seen, self.run.plan)
+        return self.sites.evaluation_with(self.run.evaluation.evaluator)
 
     @functools.cached_property
     def options(self) -> loop.Options:
         return dataclasses.replace(
             super().options,
-            evaluate=self.evaluate,
             merge=self._merge if self.run.config.final_merge else None,
             begin_chunk=self._begin_chunk,
             chunk_steps=1,
@@ -166,12 +163,11 @@ class Training(ImageFitter):
     def common_start(self) -> TrainState:
         """Returns the first state, with the classifier or feature mean of all sites' images."""
         data = dataclasses.replace(self.run.data, sites=self.sites)
-        run = dataclasses.replace(self.run.with_seen(self.run.seen), data=data)
-        return ImageFitter(run).first_state()
+        return Fitter(dataclasses.replace(self.run, data=data)).first_state()
 
     def evaluate(self, state: TrainState) -> Any:
         """Evaluates the own models and the consensus model."""
-        return self.evaluator(*self.models_of(state))
+        return self.evaluation(self.models_of(state))
 
     def _begin_chunk(
         self, state: TrainState, items: list[Any]
@@ -184,7 +180,7 @@ class Training(ImageFitter):
         """Replaces every model by the mean of all models, like `training.merge`."""
 
         def average(models: Any) -> Any:
-            mean = self.evaluator.mean_model("final merge", models)
+            mean = self.evaluation.mean_model("final merge", models)
             return jax.tree.map(lambda m, x: np.broadcast_to(m, x.shape), mean, models)
 
         models = (state.params, state.model_state)

@@ -7,28 +7,28 @@ from pathlib import Path
 
 import numpy as np
 
-from ccl_jax.data import datasets, declared_classes, overlap
+from ccl_jax.data import datasets, declared_classes
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.sets import folders, photographs
 from ccl_jax.data.sets.folders import Found
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
 from ccl_jax.models import pretrained
+from ccl_jax.runs.adapters.images import selection, sources
 from ccl_jax.runs.config import OWN, Config
-from ccl_jax.runs.preparation import held_out, sources
 
 
 def read_site(config: Config, place: Path) -> Dataset:
     """Reads the folder or file of one site."""
     if config.dataset == "folder" and place.is_dir():
-        decoded = _decode(config, place, folders.find_site(place, sources.layout(config)))
-        return held_out.without_trained_tests(config, decoded)
+        found = folders.find_site(place, sources.layout(config))
+        return _for_training(config, place, _decode(config, place, found), omits_tests=True)
     dataset = sources.first_set(config.replace(data_dir=str(place)))
     if not isinstance(dataset, Dataset):
         raise ValueError(
             f"--dataset={config.dataset} streams its images, but the images of a site must fit in "
             "memory. Use --dataset=folder, with a smaller --image_size if necessary."
         )
-    return held_out.without_trained_tests(config, _for_training(config, place, dataset))
+    return _for_training(config, place, dataset, omits_tests=True)
 
 
 def read_folder(config: Config) -> dict[str, Dataset]:
@@ -72,10 +72,11 @@ def places(config: Config) -> list[Path]:
 
 
 def _decode_all(config: Config, found: Mapping[str, Found]) -> dict[str, Dataset]:
-    root = Path(config.data_dir or "")
-    if len(found) == 1:
-        return {name: _decode(config, root, site) for name, site in found.items()}
-    return {name: _decode(config, root / name, site) for name, site in found.items()}
+    root, sites = Path(config.data_dir or ""), {}
+    for name, site in found.items():
+        place = root if len(found) == 1 else root / name
+        sites[name] = _for_training(config, place, _decode(config, place, site), omits_tests=False)
+    return sites
 
 
 def _without_overlap(config: Config, sites: dict[str, Dataset]) -> dict[str, Dataset]:
@@ -83,19 +84,17 @@ def _without_overlap(config: Config, sites: dict[str, Dataset]) -> dict[str, Dat
 
     A private run omits these test images instead.
     """
-    separate = (
-        overlap.without_overlap if config.dp_epsilon is None else overlap.without_trained_tests
-    )
     # Arrays and tables number their groups for each file.
     shares_groups = config.dataset == "folder"
     separated = {}
     for name, dataset in sites.items():
         others = [other for other in sites.values() if other is not dataset]
         try:
-            kept = separate(dataset, others, shares_groups)
+            kept = selection.apart_from(
+                dataset, others, config.dp_epsilon is not None, shares_groups
+            )
         except ValueError as error:
             raise ValueError(f"{name}, compared with the other sites: {error}") from None
-        assert isinstance(kept, Dataset)
         new_notes = kept.notes[len(dataset.notes) :]
         located = [f"{name}, compared with the other sites: {note}" for note in new_notes]
         separated[name] = dataclasses.replace(kept, notes=(*dataset.notes, *located))
@@ -112,12 +111,13 @@ def _decode(config: Config, place: Path, found: Found) -> Dataset:
     )
     dataset = photographs.decode_folder(request, found)
     assert isinstance(dataset, Dataset)
-    return _for_training(config, place, dataset)
+    return dataset
 
 
-def _for_training(config: Config, place: Path, dataset: Dataset) -> Dataset:
+def _for_training(config: Config, place: Path, dataset: Dataset, omits_tests: bool) -> Dataset:
     dataset = declared_classes.apply(dataset, config.class_names)
-    split = held_out.with_validation(config, held_out.with_test_images(config, dataset))
+    with_all_images = config.replace(train_samples=None, test_samples=None)
+    split = selection.select(with_all_images, dataset, omits_tests)
     on_split = [f"{place}: {note}" for note in split.notes[len(dataset.notes) :]]
     dataset = dataclasses.replace(split, notes=(*dataset.notes, *on_split))
     if config.dataset not in OWN:

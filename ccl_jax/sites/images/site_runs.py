@@ -11,6 +11,8 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from ccl_jax import algorithms, privacy
 from ccl_jax._core.settings import AUTO
 from ccl_jax.algorithms import tree_all_reduce
@@ -19,9 +21,10 @@ from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.privacy import unmet_centring_requirement
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api, preparation
+from ccl_jax.runs.adapters.images import ImageProblem, own_images
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import own_images, protection, run_data
+from ccl_jax.runs.preparation import protection, run_data
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites import defaults
 from ccl_jax.sites.images import description
@@ -184,11 +187,16 @@ def default_epochs(config: Config, data: run_data.Data) -> int:
     if config.dp_epsilon is None:
         steps = feeds.steps_per_epoch(data.partition, data.batch_size)
     else:
-        units = protection.count_protected(config, data)
+        units = _count_protected(config, data)
         steps = privacy.steps_per_epoch(config.replace(batch_size=data.batch_size), units)
     if _is_private_linear(config):
         return -(-_private_steps(config, data) // steps)
     return max(own_images.FEWEST_EPOCHS, -(-own_images.STEPS // steps))
+
+
+def _count_protected(config: Config, data: run_data.Data) -> np.ndarray:
+    problem = ImageProblem(api.make_request(config, RunDirectory("")), data.dataset)
+    return protection.count_protected(config, problem, data)
 
 
 def _private_steps(config: Config, data: run_data.Data) -> int:
@@ -199,7 +207,7 @@ def _private_steps(config: Config, data: run_data.Data) -> int:
     """
     assert config.dp_epsilon is not None
     one_step = privacy.calibrate(config.dp_epsilon, steps=1, dataset_size=1, delta=config.dp_delta)
-    sizes = protection.count_protected(config, data)
+    sizes = _count_protected(config, data)
     noise = data.sites.total_noise if isinstance(data.sites, description.Sites) else len(sizes)
     signal = int(sizes.max()) * len(sizes) / math.sqrt(noise) / one_step.noise_multiplier
     steps = round(_PRIVATE_STEPS_PER_SIGNAL * signal)
@@ -234,4 +242,4 @@ def build_for(
         config = config.replace(epochs=default_epochs(config, data))
     if config.eval_every == AUTO:
         config = config.replace(eval_every=description.epochs_between_evaluations(data))
-    return preparation.build(config, plan=plan, data=data)
+    return api.build(config, plan=plan, data=data)

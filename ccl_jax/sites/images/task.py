@@ -20,12 +20,11 @@ from ccl_jax.devices import hosts
 from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.network import OutlineNetwork
 from ccl_jax.runs import trainer
+from ccl_jax.runs.adapters.images import seen_of
 from ccl_jax.runs.checkpoints import Checkpoints
-from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run, precision
 from ccl_jax.runs.reporting import console
-from ccl_jax.runs.summary import Trained
 from ccl_jax.sites.driver import bottleneck, fingerprints, recovery, replicas
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.step.exchange import Exchange
@@ -132,10 +131,10 @@ class ImageTask(Training, Task):
         seconds = (self.seconds_compile, progress.seconds_training, progress.seconds_evaluation)
         return state, loop.Timing(*seconds, self.steps)
 
-    def summary_entries(self) -> Summary:
+    def last_entries(self) -> Summary:
         return self._summary
 
-    def describe_models(self, trained: Trained) -> Summary:
+    def summary_entries(self) -> Summary:
         return {"class_weights": self._class_weights}
 
     # For the driver.
@@ -154,7 +153,7 @@ class ImageTask(Training, Task):
         sites = dataclasses.replace(sites_of(self.run), batch_sizes=sizes)
         self.sites = dataclasses.replace(self.sites, batch_sizes=sizes)
         data = dataclasses.replace(self.run.data, sites=sites)
-        self.run = dataclasses.replace(self.run.with_seen(self.run.seen), data=data)
+        self.run = dataclasses.replace(self.run, data=data)
         self.site_batch_size = site_batch_size
         del self.feed
         with jax.enable_x64(False), precision(self.run.config):
@@ -212,7 +211,7 @@ class ImageTask(Training, Task):
         if problem := divergence.explain_last(row, self.options.untrained_loss):
             self._diverge(row, problem)
         self._report.epoch(row)
-        return state, progress.next_epoch(row, clock.lap()), self.evaluator.consensus
+        return state, progress.next_epoch(row, clock.lap()), self.evaluation.consensus
 
     def adopt(
         self, consensus: PyTree, metrics: Row, state: TrainState, progress: Progress
@@ -222,12 +221,12 @@ class ImageTask(Training, Task):
         stacked = trees.stack(model_state, len(self.sites.agents_here))
         state = new._replace(model_state=stacked, kept=new.kept | replicas.common_entries(state))
 
-        scores = self.evaluator.own_scores(*self.models_of(state))
+        scores = self.evaluation.own_scores(self.models_of(state))
         measured = scoring.evaluate_scores(scores)
         own = {name: x for name, x in measured.items() if name.endswith(f"_site_{self._site}")}
         own[f"consensus_accuracy_site_{self._site}"] = own[f"local_accuracy_site_{self._site}"]
         if self.keeps_scores:
-            own |= measured | self.evaluator.withheld_scores()
+            own |= measured | self.evaluation.withheld_scores()
             own["consensus_accuracy"] = measured["local_accuracy_mean"]
             own["consensus_loss"] = measured["local_loss_mean"]
         # The site has not completed the last epoch, so the row has no training metrics.
@@ -250,7 +249,7 @@ class ImageTask(Training, Task):
         return self._write_rows(progress._replace(rows=rows))
 
     def _evaluate_locally(self, state: TrainState) -> Any:
-        scores = self.evaluator.own_scores(*self.models_of(state))
+        scores = self.evaluation.own_scores(self.models_of(state))
         self.scores[str(int(state.step))] = scores[self._site]
         return scoring.evaluate_scores(scores)
 
@@ -266,14 +265,14 @@ class ImageTask(Training, Task):
 
     def _state_before_start(self) -> TrainState:
         """Returns the state of all agents, with parameters that do not depend on this site's images."""
-        run, model = self.run, self.run.seen.model
+        run, model = self.run, seen_of(self.run).model
         fits_classifier = run.start_bytes and not run.config.dp_centring
         if fits_classifier and isinstance(model, FineTuned):
             return self._new_state(model.start)
-        return ImageFitter(run).first_state()
+        return Fitter(run).first_state()
 
     def _new_state(self, params: PyTree) -> TrainState:
-        run, (model, dataset) = self.run, self.run.seen
+        run, (model, dataset) = self.run, seen_of(self.run)
         return training.init_state(
             *(model, run.algorithm, run.network, run.objective, dataset.image_shape),
             jax.random.key(run.config.seed),
@@ -283,14 +282,13 @@ class ImageTask(Training, Task):
 
     def _fingerprints(self, state: TrainState) -> dict[str, Any]:
         """Checksums of an extension's file would miss the modules that it imports."""
-        run, shape = self.run, self.run.seen.dataset.image_shape
+        run, shape = self.run, seen_of(self.run).dataset.image_shape
         rows = (run.config.agents, run.data.padded_batch_size)
         forms = (((*rows, *shape), np.float32), (rows, np.int32), (rows, bool))
         arrays: list[Any] = [jax.ShapeDtypeStruct(*form) for form in forms]
         batch = privacy.with_noise_key(Batch(*arrays), self.feed.item)
-        frozen = backbones.frozen_in(self.feed.constants, run.model)
-        outline = dataclasses.replace(run, network=OutlineNetwork(run.network))
-        step = fingerprints.of_function(ImageFitter(outline).make_step(), state, batch, *frozen)
+        outline = Fitter(run.with_procedure(network=OutlineNetwork(run.network)))
+        step = fingerprints.of_function(outline.make_step(), state, batch, self.feed.constants[-1])
         # A site with too many images to cache a backbone's outputs has other inputs and another step.
         name = f"the computation of a step on inputs {list(shape)}"
         return fingerprints.of_state(trees.map_stacked(lambda x: x[:1], state)) | {name: step}

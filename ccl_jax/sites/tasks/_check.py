@@ -8,8 +8,8 @@ import numpy as np
 from ccl_jax import tasks
 from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation
+from ccl_jax.runs.adapters.tasks import TaskProblem, reading
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import task_data
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.driver import fingerprints, rehearsal, run_identity
@@ -39,7 +39,7 @@ def check(
     dataset, stopping = _setup.hold_out(config, dataset, connection)
     facts = {
         "agents": 1,
-        "examples": task_data.select(config, dataset).train.size,
+        "examples": dataset.select(config.split_rules()).train.size,
         "validation": stopping.examples.size if stopping else 0,
         "table": dataset.report or {},
     }
@@ -50,18 +50,18 @@ def check(
         sizes = np.array([x["examples"] for x in known.values()])
         held_out = [x["validation"] for x in known.values()]
 
-        def count(config: Config, dataset: tasks.TaskDataset, num_classes: int | None) -> Numbers:
+        def count(config: Config, problem: TaskProblem) -> Numbers:
             return {
                 "examples": sizes,
                 "protected": sizes,
-                "classes": np.ones(num_classes or 1, int),
+                "classes": np.ones(len(problem.class_names) or 1, int),
             }
 
         joint = dataset.for_rows(int(sizes.sum()) + sum(held_out))
-        fitter = _setup.build(
-            task_data.with_choices(config, joint, given), given, joint, connection, count
+        run = _setup.build(
+            reading.with_choices(config, joint, given), given, joint, connection, count
         )
-        site.declare(messages.with_guarantee(site.disclosure, fitter.run.data))
+        site.declare(messages.with_guarantee(site.disclosure, run.data))
         return {}
 
     settings: dict[str, Any] = {"program": "the check of a task", **fingerprints.versions()}

@@ -8,7 +8,6 @@ from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.dataset import IMAGE
 from ccl_jax.privacy.statistics import Releases
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import task_data
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.sites import defaults
 from ccl_jax.sites.driver import consent, disclosure
@@ -60,12 +59,11 @@ class Messages:
 
     def with_guarantee(self, planned: Disclosure, data: Data) -> Disclosure:
         """Completes the messages of a run that has been built."""
-        if data.privacy is None:
+        if data.privacy is None or data.terms is None:
             return planned
-        assert isinstance(data, task_data.DividedTask)
         statistics = data.releases.id if data.releases else ""
         spending = privacy.Spending(
-            data.privacy, self.unit_of(data.dataset), data.copies, statistics
+            data.privacy, self.unit_of(data.dataset), data.terms.copies, statistics
         )
         return planned.with_guarantee(data.guarantee, spending)
 

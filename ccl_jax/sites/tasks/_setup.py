@@ -9,14 +9,15 @@ import numpy as np
 from ccl_jax import privacy, tasks
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import hosts, parallel
-from ccl_jax.runs import alone, preparation
+from ccl_jax.runs import alone, api
+from ccl_jax.runs.adapters.tasks import TaskProblem, agent_by_client, reading
 from ccl_jax.runs.config import MAY_DIFFER, Config
 from ccl_jax.runs.fine_tuning import pinning
-from ccl_jax.runs.preparation import building, protection, provenance, run_data, sources, task_data
+from ccl_jax.runs.preparation import Run, building, protection, provenance, run_data
 from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.runs.problem import Problem
 from ccl_jax.runs.storage import site_task_file
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.runs.trainer import TaskFitter
 from ccl_jax.sites import defaults
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.comparison import fingerprint
@@ -25,8 +26,6 @@ from ccl_jax.sites.driver import (
 )
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.training import private_step
-
-PyTree = Any
 
 Numbers = Mapping[str, np.ndarray]
 """Each site's "examples" and "protected" units, and the known sizes of the "classes"."""
@@ -39,9 +38,9 @@ _VALIDATION = 0.2
 
 def simulated(config: Config, given: Collection[str], min_sites: int | None) -> tuple[Config, Any]:
     """Reads a task whose clients are the sites. Returns the settings that they would choose."""
-    dataset = sources.read_task(config)
-    config = task_data.with_choices(config, dataset, given)
-    examples = task_data.select(config, dataset).train
+    dataset = reading.read(config)
+    config = reading.with_choices(config, dataset, given)
+    examples = dataset.select(config.split_rules()).train
     sizes = np.array(list(map(len, examples.by_client().values())))
     if len(sizes) < 2:
         raise ValueError(
@@ -50,8 +49,7 @@ def simulated(config: Config, given: Collection[str], min_sites: int | None) -> 
             "site. Otherwise, return train_clients in its TaskData."
         )
     chosen = with_defaults(config, given, len(sizes)).replace(resume=config.resume)
-    chosen = task_data.with_batch_size(chosen, dataset, sizes)
-    return _with_masked_batch_size(chosen, given, sizes, min_sites), dataset
+    return chosen.replace(batch_size=_batch_size(chosen, given, dataset, sizes, min_sites)), dataset
 
 
 def with_defaults(config: Config, given: Collection[str], sites: int) -> Config:
@@ -63,7 +61,7 @@ def with_defaults(config: Config, given: Collection[str], sites: int) -> Config:
         )
     config = defaults.with_masks(config.replace(agents=1, resume=False), given, sites)
     config = config.replace(agents=sites)
-    preparation.check_settings(config)
+    api.check_settings(config)
     algorithm = Objects().make_algorithm(config)
     if config.dp_epsilon is not None:
         private_step.check_algorithm(algorithm)
@@ -116,7 +114,7 @@ def site_of(config: Config, connection: Connection) -> tasks.Site:
 def read(config: Config, connection: Connection, site: tasks.Site) -> tasks.TaskDataset:
     """Reads this site's examples."""
     name = site.name
-    dataset = sources.read_task(config, site)
+    dataset = reading.read(config, site)
     if foreign := sorted(set(dataset.client_names) & set(connection.names) - {name}):
         raise ValueError(
             f"The data of the site {name} include the client {foreign[0]}, which is another site, so "
@@ -131,8 +129,10 @@ def hold_out(
     """Takes the examples for early stopping out of the training examples."""
     if (epochs := connection.flags.get("early_stopping")) is None:
         return dataset, None
-    divided = task_data.select(config.replace(validation=connection.flags["validation"]), dataset)
-    test = task_data.select(config, dataset).test
+    divided = dataset.select(
+        config.replace(validation=connection.flags["validation"]).split_rules()
+    )
+    test = dataset.select(config.split_rules()).test
     return dataclasses.replace(divided, test=test), alone.Stopping(divided.test, epochs)
 
 
@@ -141,48 +141,58 @@ def build(
     given: Collection[str],
     dataset: tasks.TaskDataset,
     connection: Connection,
-    count: Callable[[Config, tasks.TaskDataset, int | None], Numbers],
-) -> TaskFitter:
+    count: Callable[[Config, TaskProblem], Numbers],
+) -> Run:
     """Checks this site's examples, and builds the run for the numbers that `count` returns."""
 
-    def divide(
-        config: Config, dataset: tasks.TaskDataset, num_classes: int | None
-    ) -> task_data.DividedTask:
-        numbers = count(config, dataset, num_classes)
-        config = task_data.with_batch_size(config, dataset, numbers["examples"])
-        config = _with_masked_batch_size(config, given, numbers["examples"], connection.min_sites)
-        return _divide(config, dataset, connection.site, numbers)
+    def divide(config: Config, _: Problem) -> tuple[Problem, run_data.Data]:
+        numbers = count(config, problem)
+        size = _batch_size(
+            config, given, problem.dataset, numbers["examples"], connection.min_sites
+        )
+        return problem, _divide(config.replace(batch_size=size), problem, connection.site, numbers)
 
     directory = RunDirectory(config.workdir or "")
-    run = building.build_task(config, directory, dataset, parallel.Plan(1), Objects(), divide)
-    return TaskFitter(run.with_secret_noise())
+    with building.as_in_training(config):
+        problem = TaskProblem.of(api.make_request(config, directory), dataset)
+        run = building.build(directory, problem, parallel.Plan(1), Objects(), divide)
+    return run.with_secret_noise()
 
 
-def _with_masked_batch_size(
-    config: Config, given: Collection[str], examples: np.ndarray, min_sites: int | None
-) -> Config:
-    """Applies `defaults.masked_batch_size`, unless the user has chosen the size."""
+def problem_of(run: Run) -> TaskProblem:
+    """Returns the problem of a run from `build`."""
+    assert isinstance(run.problem, TaskProblem)
+    return run.problem
+
+
+def _batch_size(
+    config: Config,
+    given: Collection[str],
+    dataset: tasks.TaskDataset,
+    examples: np.ndarray,
+    min_sites: int | None,
+) -> int:
+    """Applies the task's choice and `defaults.masked_batch_size`, unless the user has chosen a size."""
+    length = dataset.task.length
+    usual = run_data.batch_size_for(config, length.steps if length else None, examples)
     if "batch_size" in given or not config.secure_sums or config.dp_epsilon is not None:
-        return config
-    size, notes = defaults.masked_batch_size(
-        config.batch_size, examples[:, None].tolist(), min_sites
-    )
+        return usual
+    size, notes = defaults.masked_batch_size(usual, examples[:, None].tolist(), min_sites)
     for note in notes:
         hosts.note(f"note: {note}")
-    return config.replace(batch_size=size)
+    return size
 
 
-def _divide(
-    config: Config, dataset: tasks.TaskDataset, site: int, totals: Numbers
-) -> task_data.DividedTask:
+def _divide(config: Config, problem: TaskProblem, site: int, totals: Numbers) -> run_data.Data:
     """Returns the data of all sites, of which the others are known only by their sizes."""
     is_here = np.arange(config.agents) == site
     others = np.where(is_here, 0, totals["examples"])
-    starts = np.where(is_here, 0, dataset.train.size + np.cumsum(others) - others)
+    starts = np.where(is_here, 0, problem.train.size + np.cumsum(others) - others)
     pairs = zip(starts, totals["examples"], strict=True)
     shards = Partition("sites", tuple(np.arange(x, x + size, dtype=np.int32) for x, size in pairs))
     # Only the sum of these rows is used.
-    counts = np.outer(is_here, totals["classes"])
+    report = run_data.describe(shards, np.outer(is_here, totals["classes"]))
+    report["agent_by_client"] = agent_by_client(config, problem.dataset, shards)
     batch_size, _ = run_data.choose_batch_size(config.batch_size, shards)
-    config = config.replace(batch_size=batch_size)
-    return task_data.divided(config, dataset, shards, counts, totals["protected"])
+    data = run_data.of(config, problem, shards, report, batch_size)
+    return dataclasses.replace(data, patients=totals["protected"])

@@ -4,19 +4,18 @@ import dataclasses
 from collections.abc import Collection, Mapping
 from typing import Any
 
-import jax
 import numpy as np
 
-from ccl_jax import tasks
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.dataset import IMAGE
+from ccl_jax.data.partition import Partition
 from ccl_jax.devices import environment, hosts
 from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs.adapters.tasks import TaskProblem, reading
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import protection, provenance, sources, task_data
+from ccl_jax.runs.preparation import Run, feeding, protection, provenance, run_data
 from ccl_jax.runs.storage import site_task_file
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.runs.trainer import TaskFitter
 from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites.arrays import (
     OrderedData,
@@ -104,15 +103,17 @@ def train(
     def total_of_mean(values: PyTree, call: int, has_groups: bool) -> PyTree:
         return noisy_total(values, f"task-{call + 1}", messages.unit(has_groups))
 
-    def count(config: Config, dataset: tasks.TaskDataset, num_classes: int | None) -> Numbers:
-        sizes, classes = _own_numbers(config, dataset, num_classes, number)
+    def count(config: Config, problem: TaskProblem) -> Numbers:
+        dataset, (sizes, classes) = problem.dataset, _own_numbers(config, problem, number)
         if config.class_weights == BALANCED and config.dp_epsilon is None:
             return total(sizes | classes, _NUMBERS, messages.of_class_counts())
         numbers = total(sizes, _NUMBERS, messages.of_sum()) | classes  # The classes stay here.
         if dataset.releases is None or not protection.has_noisy_classes(config):
             return numbers
         groups = None if config.dp_unit == IMAGE else dataset.train.groups
-        own = dataset.releases.class_counts(task_data.labels_of(dataset), groups, num_classes or 1)
+        own = dataset.releases.class_counts(
+            protection.labels_of(problem), groups, len(classes["classes"])
+        )
         noisy = noisy_total(own, "classes", messages.unit_of(dataset))
         totals = dataset.releases.usable_counts(noisy, config.agents)
         return {**numbers, "classes": np.ceil(totals).astype(int)}
@@ -121,12 +122,12 @@ def train(
         total=exact_total, noisy_total=total_of_mean, sites=len(connection.entries)
     )
     if has_begun:
-        site = sources.continuing(config, directory, site)
+        site = reading.continuing(config, directory, site)
     dataset = _setup.read(config, connection, site)
-    config = task_data.with_choices(config, dataset, given)
+    config = reading.with_choices(config, dataset, given)
     dataset, stopping = _setup.hold_out(config, dataset, connection)
-    fitter = _setup.build(config, given, dataset, connection, count)
-    run = fitter.run
+    run = _setup.build(config, given, dataset, connection, count)
+    problem = _setup.problem_of(run)
     for note in trainer.notes(run):
         hosts.note(f"note: {note}")
     compares = connection.flags.get("alone", True)
@@ -141,17 +142,18 @@ def train(
         arguments = {**arguments, "validation": stopping.examples, "validate_every": every}
     # `train_at_site` refuses other settings for a run that has begun, whose files must then stay.
     if has_begun:
-        _check_examples(run, fitter.task.dataset)
+        _check_examples(run)
     else:
-        _write_description(fitter, connection)
+        _write_description(run, connection)
     sent = messages.with_guarantee(messages.of_run(dataset), run.data)
-    params, model_state = fitter.initial_variables()
+    params, model_state = problem.initial_variables()
     config = config.replace(weights=run.config.weights, gossip_rate=run.config.gossip_rate)
-    with jax.enable_x64(False), preparation.precision(config):
+    step = dataclasses.replace(problem.parts_of(run), wants_masks=config.secure_sums).step
+    with preparation.as_in_training(config):
         result = train_at_site(
-            dataclasses.replace(fitter.parts, wants_masks=config.secure_sums).step,
+            step,
             params,
-            _ordered_data(fitter, connection, sent, _setup.must_agree(config, code, dataset)),
+            _ordered_data(run, connection, sent, _setup.must_agree(config, code, dataset)),
             model_state=model_state,
             batch_size=None if run.privacy else run.data.padded_batch_size,
             steps=run.steps,
@@ -164,17 +166,17 @@ def train(
             **arguments,
         )
         ended = earlier_results.directory_of(directory, run.steps)
-        own, consensus, row = _scores.evaluate(fitter, result, ended)
+        own, consensus, row = _scores.evaluate(run, result, ended)
         if ended is not directory:
             hosts.note(
                 f"note: The run in {directory.path} was extended, and keeps its later models. "
                 f"These scores are those after --epochs={config.epochs}, without personalization."
             )
             return row
-        _write_description(fitter, connection)
-        row = _scores.save(fitter, own, consensus, row, number)
+        _write_description(run, connection)
+        row = _scores.save(run, own, consensus, row, number)
         if compares and "comparison" not in row:
-            row |= _scores.compare_with_alone(fitter, consensus, stopping)
+            row |= _scores.compare_with_alone(run, consensus, stopping)
             directory.write_json(_scores.FILE, row)
         return row
 
@@ -190,10 +192,10 @@ def _forget_sums(directory: RunDirectory) -> None:
                 path.unlink()
 
 
-def _check_examples(run: preparation.Run, dataset: tasks.TaskDataset) -> None:
+def _check_examples(run: Run) -> None:
     """Raises ValueError if the examples of a stored run have changed, including its test examples."""
     # `train_at_site` can verify training examples that change in every reading.
-    may_be_random = dataset.train.may_be_random or dataset.test.may_be_random
+    may_be_random = run.problem.train.may_be_random or run.problem.test.may_be_random
     if may_be_random or not site_task_file.exists(run.directory):
         return
     stored = site_task_file.read(run.directory).examples
@@ -205,34 +207,40 @@ def _check_examples(run: preparation.Run, dataset: tasks.TaskDataset) -> None:
 
 
 def _own_numbers(
-    config: Config, dataset: tasks.TaskDataset, num_classes: int | None, site: int
+    config: Config, problem: TaskProblem, site: int
 ) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
     """Returns this site's part of the `Numbers`: the public sizes, and those of the classes."""
-    own, is_here = np.arange(dataset.train.size), np.arange(config.agents) == site
+    own, is_here = (
+        Partition("sites", (np.arange(problem.train.size),)),
+        np.arange(config.agents) == site,
+    )
+    data = run_data.of(config, problem, own, {}, config.batch_size)
     sizes = {
-        "examples": is_here * len(own),
-        "protected": is_here * task_data.count_protected(config, dataset, own),
+        "examples": is_here * data.size,
+        "protected": is_here * protection.count_protected(config, problem, data),
     }
-    return sizes, {"classes": task_data.class_counts(dataset.train, own, num_classes)}
+    return sizes, {"classes": run_data.class_counts(problem, own)[0]}
 
 
 def _ordered_data(
-    fitter: TaskFitter, connection: Connection, sent: Disclosure, settings: Mapping[str, Any]
+    run: Run, connection: Connection, sent: Disclosure, settings: Mapping[str, Any]
 ) -> OrderedData:
+    sampler = feeding.make_sampler(run)
+
     def order(epoch: int) -> tuple[np.ndarray, np.ndarray]:
-        rows, mask = fitter.order.rows_and_mask(epoch)
+        rows, mask = sampler.rows_and_mask(epoch)
         return rows[:, connection.site], mask[:, connection.site]
 
-    dataset, steps = fitter.task.dataset, fitter.run.data.steps_per_epoch
-    guarantee = fitter.run.data.guarantee
+    dataset, steps = run.dataset, run.data.steps_per_epoch
+    guarantee = run.data.guarantee
     return OrderedData(
         dataset.train, dataset.given, steps, order, sent, guarantee, settings, connection.flags
     )
 
 
-def _write_description(fitter: TaskFitter, connection: Connection) -> None:
-    run, number = fitter.run, connection.site
-    fitter.write_task()
+def _write_description(run: Run, connection: Connection) -> None:
+    number = connection.site
+    _setup.problem_of(run).write_task(run)
     if run.data.guarantee is not None:
         run.directory.write_json("privacy.json", run.data.guarantee._asdict())
     settings = dataclasses.asdict(run.config) | {"made_with": provenance.made_with()}

@@ -10,15 +10,13 @@ import jax
 import numpy as np
 import pyarrow as pa
 
-from ccl_jax import privacy
 from ccl_jax._core import tables
-from ccl_jax.data import declared_classes
-from ccl_jax.data.dataset import TEST_PART, TEST_SEED
+from ccl_jax.data import declared_classes, splits
+from ccl_jax.data.examples import Examples, records_of
 from ccl_jax.data.sets import column_names
 from ccl_jax.tasks._definition import PreparedData
 from ccl_jax.tasks._reading import Site
-from ccl_jax.tasks._split import NO_GROUP, Split
-from ccl_jax.tasks.tabular import _fitting, _roles, _schema, cells, encoding, files
+from ccl_jax.tasks.tabular import _copies, _fitting, _roles, _schema, cells, encoding, files
 from ccl_jax.tasks.tabular.files import Rows
 from ccl_jax.tasks.tabular.preprocessing import Preprocessing
 from ccl_jax.training.library import examples as example_readers
@@ -42,6 +40,7 @@ def read(
     rows, notes = filled_rows(path, label_column, by_cell=schema is not None)
     names, of_row = find_sites(path, rows, site_column, place)
     header, groups = find_groups(rows, group_column, of_row)
+    contents = _copies.find(rows, site_column)
     is_training = report = None
     if place.preprocessing is not None:
         preprocessing = Preprocessing.from_json(place.preprocessing)
@@ -50,7 +49,7 @@ def read(
         if regression not in (None, not preprocessing.label.classes):
             raise ValueError(f"--regression contradicts the label in {schema}. Remove the flag.")
     else:
-        is_training = _hold_out(of_row, groups, place)
+        is_training = _hold_out(of_row, groups, contents, place)
         flags = {site_column: _roles.SITES, header: _roles.GROUPS}
         roles = {found: role for name, role in flags.items() if name and (found := rows.find(name))}
         sites = _fitting.Sites(rows, names, of_row, groups, is_training, place, total)
@@ -66,9 +65,9 @@ def read(
     group = None
     if preprocessing.has_schema:
         group, groups = named_groups(rows, group_column, np.array(names)[of_row], examples)
-        is_training = _hold_out_by_hash(of_row, groups, place)
+        is_training = _hold_out(of_row, groups, contents, place, by_hash=True)
     elif is_training is None:
-        is_training = _hold_out(of_row, groups, place)
+        is_training = _hold_out(of_row, groups, contents, place)
     notes.append(_summary(rows, preprocessing, examples[0], is_training))
     del rows
     pa.default_memory_pool().release_unused()
@@ -80,6 +79,7 @@ def read(
     data.preprocessing, data.notes = preprocessing.to_json(), tuple(notes)
     data.regression, data.report = not preprocessing.label.classes, report
     data.has_schema, data.group = preprocessing.has_schema, group
+    data.contents = contents[is_training], contents[~is_training]
     return data
 
 
@@ -169,7 +169,7 @@ def named_groups(
     header, is_by_site = _group_column(rows, column)
     is_by_site &= column is not None  # Unless told otherwise, equal names are one person.
     texts, codes = cells.distinct(rows.column(header)) if header else ([""], [0] * len(rows))
-    records = privacy.records_of(lambda x: jax.tree.map(lambda y: y[x], examples), len(rows))
+    records = records_of(examples)
     names, seen = [], collections.Counter[str]()
     for site, code, record in zip(sites, codes, records, strict=True):
         if texts[code]:
@@ -177,30 +177,31 @@ def named_groups(
         else:
             name = hashlib.sha256(site.encode() + record).hexdigest()[:20]
             seen[name] += 1
-            names.append(f"{NO_GROUP}{name} {seen[name]}")
+            names.append(f"{splits.NO_GROUP}{name} {seen[name]}")
     group = header and f"all rows{' of one site' * is_by_site} with the same {header}"
     return group, np.array(names)
 
 
-def _hold_out_by_hash(sites: np.ndarray, groups: np.ndarray, place: Site) -> np.ndarray:
-    """Like `_hold_out`, but by the rule of private runs, for the result of `named_groups`."""
-    positions, (names, indices) = np.arange(len(groups)), np.unique(groups, return_inverse=True)
-    source = example_readers.of("train", (positions, positions))
-    whole = Split("train", source, positions, sites, None, indices, names, place.number)
-    return np.isin(positions, whole.hold_out_by_hash(TEST_PART, "test")[0].rows)
-
-
-def _hold_out(sites: np.ndarray, groups: np.ndarray | None, place: Site) -> np.ndarray:
-    """Returns whether each row is a training row, by the rule that holds for every task."""
+def _hold_out(
+    sites: np.ndarray,
+    groups: np.ndarray | None,
+    contents: np.ndarray,
+    place: Site,
+    by_hash: bool = False,
+) -> np.ndarray:
+    """Returns whether each row is a training row. By hash, the groups are those of `named_groups`."""
     positions = np.arange(len(sites))
-    source = example_readers.of("train", (positions, positions))
-    whole = Split("train", source, positions, sites, None, groups, first_client=place.number)
-    train, test = whole.hold_out(TEST_PART, TEST_SEED)
-    if not test.size:
-        raise ValueError(
-            f"There are too few rows or groups to hold out {TEST_PART:.0%} of them for a test. Add rows."
-        )
-    return np.isin(positions, train.rows)
+    whole = Examples.of(
+        example_readers.of("train", (positions, positions)),
+        clients=sites,
+        groups=groups,
+        names=groups if by_hash else None,
+        contents=contents,
+        first_client=place.number,
+        noun="row",
+    )
+    rules = splits.Rules(is_private=by_hash, by_client=True, separates=place.separates)
+    return np.isin(positions, splits.hold_out_test(whole, rules)[0].rows)
 
 
 def _check_files(rows: Rows, preprocessing: Preprocessing) -> None:

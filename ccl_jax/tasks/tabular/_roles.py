@@ -38,6 +38,11 @@ def is_row_number(name: str) -> bool:
     return bool(re.fullmatch(_ROW_NUMBER, name.lower()))
 
 
+def names_identifier(name: str) -> bool:
+    """Whether a header is that of an identifier."""
+    return bool(column_names.group_unit(name) or re.fullmatch(_ID, name))
+
+
 def describe(name: str, column: Cells) -> Description:
     """Describes a column, given its cells in the training rows of one site."""
     kind = _kind(name, column.drop_null())

@@ -9,7 +9,7 @@ import numpy as np
 
 from ccl_jax.data import declared_classes
 from ccl_jax.tasks._reading import Site
-from ccl_jax.tasks.tabular import _examples, _fitting, _roles, cells, encoding
+from ccl_jax.tasks.tabular import _copies, _examples, _fitting, _roles, cells, encoding
 from ccl_jax.tasks.tabular.files import Rows
 from ccl_jax.tasks.tabular.preprocessing import Label
 
@@ -32,6 +32,7 @@ class Texts(NamedTuple):
     clients: np.ndarray | None
     groups: np.ndarray | None
     group: str | None
+    contents: np.ndarray
     notes: list[str]
 
 
@@ -53,7 +54,8 @@ def read(
         records = (digests, encoding.targets(rows, label)) if label else (digests,)
         group, groups = _examples.named_groups(rows, columns.group, clients, records)
     has_clients = len(names) > 1 or place.name is not None
-    return Texts(rows, label, clients if has_clients else None, groups, group, notes)
+    contents = _copies.find(rows, columns.site)
+    return Texts(rows, label, clients if has_clients else None, groups, group, contents, notes)
 
 
 def of(rows: Rows, column: str) -> list[str]:

@@ -112,5 +112,4 @@ REGISTRY[NAME] = _Text(
         "hparam": ("optimizer=adam",),
         "schedule": "late-decay",
     },
-    is_costly=True,
 )

@@ -23,6 +23,7 @@ def prepare(setup: Setup, table: texts.Texts, is_private: bool) -> PreparedData:
     stored = dataclasses.asdict(setup)
     data.preprocessing = {name: stored[name] for name in ("column", "max_length", "label")}
     data.notes, data.has_schema, data.group = (*table.notes, *notes), is_private, table.group
+    data.contents = (table.contents,)
     return data
 
 

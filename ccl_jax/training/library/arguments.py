@@ -88,13 +88,12 @@ def check_stacked(params: PyTree, agents: int) -> None:
 
 
 def stacked_batch(
-    inputs: PyTree, labels: Any, mask: Any, agents: int
+    inputs: PyTree, labels: Any, mask: Any, rows: int
 ) -> tuple[PyTree, jax.Array, jax.Array]:
-    """Checks the batches of all agents, and returns them as JAX arrays with int32 labels and a mask.
+    """Checks the batches of `rows` agents, and returns them as JAX arrays with int32 labels and a mask.
 
     Samples with a negative label are masked like padding. The mask is boolean, or holds weights.
     """
-    rows = agents // count_shards()
     fix = "Stack one batch per agent, for example with ccl_jax.batches."
     labels = jnp.asarray(labels)
     if labels.ndim != 2 or len(labels) != rows or not jnp.issubdtype(labels.dtype, jnp.integer):
@@ -114,10 +113,9 @@ def stacked_batch(
 
 
 def stacked_examples(
-    inputs: PyTree, targets: PyTree, mask: Any, agents: int
+    inputs: PyTree, targets: PyTree, mask: Any, rows: int
 ) -> tuple[PyTree, PyTree, jax.Array]:
     """Like `stacked_batch`, for the targets of a `loss_fn`, which are not changed."""
-    rows = agents // count_shards()
     fix = "Stack one batch per agent, for example with ccl_jax.batches."
     inputs, targets = jax.tree.map(jnp.asarray, (inputs, targets))
     check_leading_axes("inputs", inputs, (rows,), fix)

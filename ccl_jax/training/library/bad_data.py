@@ -18,10 +18,11 @@ from jax.experimental import checkify
 from ccl_jax import trees
 from ccl_jax._core.batch import Batch
 from ccl_jax._core.constants import Jit
-from ccl_jax.training import group_scorer, scorer
+from ccl_jax.data.examples import Reader
+from ccl_jax.training import scorer, stacks
 from ccl_jax.training.library.parameters import Layout
 from ccl_jax.training.library.step_parts import StepParts
-from ccl_jax.training.scorer import Examples, Variables
+from ccl_jax.training.scorer import Variables
 
 PyTree = Any
 
@@ -66,7 +67,7 @@ class Finding(NamedTuple):
 def search(test: Test, read: Read, rows: np.ndarray, batch_size: int) -> Iterator[Finding]:
     """Tests some rows in batches, and yields a bad example from each of the first that fail."""
     batches = np.resize(rows, (math.ceil(len(rows) / batch_size), batch_size))
-    size = group_scorer.stack_size(read(batches[:1]))
+    size = stacks.stack_size(read(batches[:1]))
 
     def passes(batches: np.ndarray) -> np.ndarray:
         starts = range(0, len(batches), size)
@@ -94,7 +95,7 @@ def loss_test(
             outputs, _ = model.train(*variables, local.inputs, jax.random.key(0))
         else:
             outputs = model.forward(variables, local.inputs)
-        return scorer.loss_and_metrics(parts.objective, outputs, local)[0]
+        return scorer.mean_loss(parts.objective, outputs, local)
 
     @Jit
     def of_stack(variables: Variables, stack: Batch, count: jax.Array) -> jax.Array:
@@ -103,11 +104,11 @@ def loss_test(
             results = function(layout.trained(variables[0]), variables, batch)
             return jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(results)]).all()
 
-        return group_scorer.map_stack(is_finite, stack, count)
+        return stacks.map_stack(is_finite, stack, count)
 
     def test(batches: Batch) -> np.ndarray:
-        count, size = len(batches.mask), group_scorer.stack_size(trees.shapes_of_one(batches))
-        stack, passes = group_scorer.fill(batches, size), np.zeros(count, bool)
+        count, size = len(batches.mask), stacks.stack_size(trees.shapes_of_one(batches))
+        stack, passes = stacks.fill(batches, size), np.zeros(count, bool)
         for variables in models:
             if not passes.all():
                 passes |= np.asarray(of_stack(variables, stack, count))[:count]
@@ -130,14 +131,14 @@ def lookup_test(parts: StepParts, variables: Variables) -> Test:
     return lambda batches: np.array([passes(batches.inputs, k) for k in range(len(batches.mask))])
 
 
-def sample(examples: Examples, count: int) -> np.ndarray:
+def sample(examples: Reader, count: int) -> np.ndarray:
     """Returns about `count` evenly spaced rows, and in addition those with extreme values."""
     if count >= examples.size:
         return np.arange(examples.size)
     return np.union1d(np.linspace(0, examples.size - 1, count).astype(int), _extreme_rows(examples))
 
 
-def non_finite_values(examples: Examples) -> Iterator[Finding]:
+def non_finite_values(examples: Reader) -> Iterator[Finding]:
     """Yields a value that is not finite from each array that has one."""
     rows = _extreme_rows(examples)
     for name, array in _arrays(examples.batch(rows[None])).items():
@@ -145,7 +146,7 @@ def non_finite_values(examples: Examples) -> Iterator[Finding]:
             yield _finding(name, array, position, rows)
 
 
-def largest_label(examples: Examples) -> Finding:
+def largest_label(examples: Reader) -> Finding:
     """Returns the largest label of a classifier's examples."""
     rows = _extreme_rows(examples)
     labels = np.asarray(examples.batch(rows[None]).labels[0])
@@ -213,7 +214,7 @@ def _suspects(array: np.ndarray) -> np.ndarray:
     return positions[np.argsort(np.abs(values[positions].astype(float)), kind="stable")[::-1]]
 
 
-def _extreme_rows(examples: Examples) -> np.ndarray:
+def _extreme_rows(examples: Reader) -> np.ndarray:
     """Returns the rows with the lowest and the highest value of each column, or with its first NaN."""
     first = jax.tree.leaves(examples.batch(np.zeros((1, 1), int)))
     length = max(1, _PIECE_BYTES // sum(x.nbytes for x in first))
@@ -222,7 +223,7 @@ def _extreme_rows(examples: Examples) -> np.ndarray:
         piece = np.arange(start, min(start + length, examples.size))
         batch = examples.batch(piece[None])
         bounds = np.hstack([_bounds(x) for x in _arrays(batch).values() if x.size])
-        # Examples of weight 0 have their own columns, so that they do not hide the others.
+        # Reader of weight 0 have their own columns, so that they do not hide the others.
         is_counted = batch.mask.reshape(len(piece), -1).any(axis=1, keepdims=True)
         bounds = np.hstack([np.where(x, bounds, -np.inf) for x in (is_counted, ~is_counted)])
         rows, table = (

@@ -8,13 +8,15 @@ import numpy as np
 
 from ccl_jax import trees
 from ccl_jax._core import messages, ranges
+from ccl_jax.algorithms import Algorithm
+from ccl_jax.data.examples import Reader
 from ccl_jax.training import evaluated_weights
 from ccl_jax.training.library import bad_data, examples, step_parts
 from ccl_jax.training.library.functions import consensus
 from ccl_jax.training.library.parameters import Layout
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.metrics import Metric
-from ccl_jax.training.scorer import Examples, Scorer, Variables
+from ccl_jax.training.scorer import Scorer, Variables
 from ccl_jax.training.state import TrainState
 
 PyTree = Any
@@ -94,7 +96,7 @@ def evaluate(
 def checked_scorer(
     parts: StepParts,
     variables: Variables,
-    data: Examples,
+    data: Reader,
     metrics: Sequence[str | Metric],
     batch_size: int,
 ) -> Scorer:
@@ -104,12 +106,12 @@ def checked_scorer(
         inputs = data.batch(np.zeros((1, scorer.batch_size), int)).inputs
         examples.check_labels("data", data, bad_data.count_logits(parts, variables, inputs))
     elif scorer.requested:
-        examples.check_labels("data", data, scorer.shapes.rows[0].shape[1])
+        examples.check_labels("data", data, scorer.num_classes)
     return scorer
 
 
 def _warn_about_bad_example(
-    parts: StepParts, variables: Variables, data: Examples, batch_size: int
+    parts: StepParts, variables: Variables, data: Reader, batch_size: int
 ) -> None:
     """Parameters that are not finite fail on all examples, which says nothing about the data."""
     if not all(np.isfinite(x).all() for x in jax.tree.leaves(variables[0])):
@@ -149,9 +151,14 @@ def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:
       (2, 2)
     """
     parts = step_parts.of(step)
-    layout = Layout(trees.shapes_of_one(state.params), parts.trainable)
+    return weights_in_use(parts.algorithm, parts.trainable, state)
+
+
+def weights_in_use(algorithm: Algorithm, trainable: Any, state: TrainState) -> PyTree:
+    """Like `evaluation_params`, given the parts of the step that it needs."""
+    layout = Layout(trees.shapes_of_one(state.params), trainable)
     trained = layout.for_algorithm(state).params
-    weights = evaluated_weights.of(parts.algorithm, trained, state.algorithm)
+    weights = evaluated_weights.of(algorithm, trained, state.algorithm)
     return layout.complete(weights, state.params)
 
 

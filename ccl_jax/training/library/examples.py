@@ -1,6 +1,5 @@
 """Reads examples by their numbers, from arrays or from a random-access source."""
 
-import abc
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -8,9 +7,9 @@ import jax
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax._core.batch import Batch
-from ccl_jax.data.missing_values import refuse_masked, refuse_missing_targets, refuse_overflow
-from ccl_jax.training import custom_loss, scorer
+from ccl_jax.data.examples import Reader
+from ccl_jax.data.missing_values import refuse_masked, refuse_overflow
+from ccl_jax.training import custom_loss
 from ccl_jax.training.library import batching, grain_sources
 
 PyTree = Any
@@ -20,53 +19,11 @@ _BLOCK_BYTES = 4 << 20
 _LABELS_AT_ONCE = 32
 
 
-class Examples(abc.ABC):
-    """Inputs, targets and optional weights, of which only one batch needs to be in memory.
-
-    Attributes:
-      name: The name by which messages refer to the examples.
-      size: The number of examples in one epoch.
-      is_in_memory: Whether reading never waits for a disk or for the user's code.
-      may_be_random: Whether the user's code produces the examples.
-      weights: `[size, ...]`, weights that were passed as an array; otherwise None.
-    """
-
-    name: str
-    size: int
-    is_in_memory: bool = False
-    may_be_random: bool = True
-    weights: np.ndarray | None = None
-
-    @abc.abstractmethod
-    def take(self, rows: np.ndarray, epoch: int = 0) -> tuple[PyTree, ...]:
-        """Returns the inputs, the targets and any weights of a source, as `[*rows.shape, ...]`."""
-
-    @abc.abstractmethod
-    def blocks(self) -> Iterator[tuple[np.ndarray, bool]]:
-        """Yields all values of the first epoch in pieces, each with whether it belongs to a target."""
-
-    @property
-    def has_weights(self) -> bool:
-        """Whether an array or the source provides weights."""
-        return self.weights is not None or len(self.take(np.zeros(1, int))) == 3
-
-    def batch(self, rows: np.ndarray, mask: np.ndarray | None = None, epoch: int = 0) -> Batch:
-        """Returns the batch of the examples `rows [1, batch]`, of which `mask` marks the real ones."""
-        mask = np.ones(rows.shape, bool) if mask is None else mask
-        inputs, targets, *of_source = self.take(rows, epoch)
-        if self.weights is not None or of_source:
-            weights = of_source[0] if self.weights is None else self.weights[rows]
-            weights[~mask] = 0
-            mask = weights
-        refuse_missing_targets(self.name, targets, mask, rows)
-        return Batch(inputs, targets, mask)
-
-
 class NoExamplesError(ValueError):
     """The data are empty."""
 
 
-def held_out(name: str, data: Any) -> Examples:
+def held_out(name: str, data: Any) -> Reader:
     """Like `of`, for data of which one epoch is evaluated."""
     if grain_sources.has_partial_mix(data):
         raise ValueError(
@@ -80,7 +37,7 @@ def held_out(name: str, data: Any) -> Examples:
     return examples
 
 
-def check_labels(name: str, data: scorer.Examples, classes: int | None = None) -> None:
+def check_labels(name: str, data: Reader, classes: int | None = None) -> None:
     """Raises ValueError if the label -1, which marks an example to ignore, is evidently a class.
 
     That is the case for the labels -1 and 1, and if the `classes` are numbered from -1.
@@ -105,9 +62,9 @@ def check_labels(name: str, data: scorer.Examples, classes: int | None = None) -
         )
 
 
-def of(name: str, data: Any, weights: Any = None) -> Examples:
+def of(name: str, data: Any, weights: Any = None) -> Reader:
     """Checks the argument `name`, and the `weights` that were passed separately."""
-    examples: Examples
+    examples: Reader
     if isinstance(data, tuple | list) and len(data) in (2, 3):
         refuse_masked(name, data[:2], data[2] if len(data) == 3 else weights)
         examples = _Arrays(name, *data)
@@ -143,7 +100,7 @@ def of(name: str, data: Any, weights: Any = None) -> Examples:
     return examples
 
 
-class _Arrays(Examples):
+class _Arrays(Reader):
     """Arrays in memory, memory-mapped arrays, and lazy ones such as those of HDF5 and Zarr."""
 
     def __init__(self, name: str, inputs: PyTree, targets: PyTree, weights: Any = None) -> None:
@@ -188,7 +145,7 @@ class _Arrays(Examples):
             yield np.asarray(x[start : start + rows])
 
 
-class _Source(Examples):
+class _Source(Reader):
     """An object with a length, whose elements are the pairs of single examples."""
 
     def __init__(self, name: str, source: Any) -> None:

@@ -259,7 +259,9 @@ def compute_cross_features(
     arguments.check_not_mapped("compute_cross_features")
     topology = arguments.as_topology(topology)
     arguments.check_stacked(params, topology.agents)
-    batch = Batch(*arguments.stacked_batch(inputs, labels, mask, topology.agents))
+    batch = Batch(
+        *arguments.stacked_batch(inputs, labels, mask, topology.agents // arguments.count_shards())
+    )
     batch = batch._replace(mask=_unweighted(batch.mask))
     params, batch = jax.lax.stop_gradient((jax.tree.map(jnp.asarray, params), batch))
 

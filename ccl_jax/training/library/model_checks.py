@@ -72,6 +72,8 @@ def for_step(model: FunctionalModel, is_classifier: bool) -> FunctionalModel:
     def evaluate(*args: PyTree) -> PyTree:
         return check(model.evaluate(*args))
 
+    if models.is_built_in(model.module):  # It has these kernels, and tracing it again is slow.
+        return dataclasses.replace(model, train=train, evaluate=evaluate)
     return dataclasses.replace(
         model, train=with_fast_convolutions(train), evaluate=with_fast_convolutions(evaluate)
     )

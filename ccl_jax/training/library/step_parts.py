@@ -3,7 +3,6 @@
 import copy
 import dataclasses
 import functools
-from collections.abc import Mapping
 from typing import Any
 
 import jax
@@ -13,7 +12,7 @@ import optax
 from ccl_jax import trees
 from ccl_jax._core import messages
 from ccl_jax._core.batch import Batch
-from ccl_jax.algorithms import Algorithm, Method, has_server_model, is_asynchronous, optimizers
+from ccl_jax.algorithms import has_server_model, is_asynchronous, optimizers
 from ccl_jax.network import Network, OutlineNetwork, device_blocks, events
 from ccl_jax.privacy import PrivateBatch
 from ccl_jax.training import (
@@ -21,10 +20,8 @@ from ccl_jax.training import (
     custom_loss,
     gradient_noise,
     scorer,
-    secure_sums,
 )
 from ccl_jax.training.initial_state import start_state
-from ccl_jax.training.known_problems import Choices
 from ccl_jax.training.library import (
     arguments,
     budget,
@@ -37,6 +34,7 @@ from ccl_jax.training.library.batching import AnnotatedBatch
 from ccl_jax.training.library.parameters import Layout
 from ccl_jax.training.library.sharding import ShardedStep
 from ccl_jax.training.objective import Objective
+from ccl_jax.training.procedure import Procedure
 from ccl_jax.training.state import TrainState
 from ccl_jax.training.step import make_step
 from ccl_jax.training.step_metrics import StepMetrics
@@ -45,43 +43,28 @@ PyTree = Any
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
-class StepParts:
-    """The checked arguments of `make_train_step`, which returns the methods `init` and `step`.
+class StepParts(Procedure):
+    """A procedure with its model. `make_train_step` returns the methods `init` and `step`.
+
+    The number of classes in the objective may be a placeholder.
 
     Attributes:
       model: The model.
-      trainable: The argument of the same name, or the model's default.
-      method: The registered algorithm; None if it declares nothing.
-      hyperparameters: The hyperparameters that the user has set.
-      algorithm: The algorithm.
-      network: The network of all agents on one device.
-      objective: The losses. Their number of classes is a placeholder.
-      schedule: The factor of the algorithm's update direction.
+      trainable: The argument of `make_train_step`, or the model's default.
       optimizer: The user's Optax optimizer, which has its own learning rate; None without one.
-      choices: The arguments on which warnings depend.
       num_classes: The argument of the same name.
-      gossip_batch_stats: Whether the model state is mixed.
-      seed: The seed of dropout, unless `init` gets a key.
       agents_at_once: The argument of the same name.
       wants_masks: The argument `secure_sums`, which real sites resolve if it is None.
     """
 
     model: FunctionalModel
-    trainable: Any
-    method: Method | None
-    hyperparameters: Mapping[str, Any]
-    algorithm: Algorithm
-    network: Network
-    objective: Objective
-    schedule: optax.Schedule
-    optimizer: optax.GradientTransformation | None
-    choices: Choices
-    num_classes: int | None
-    gossip_batch_stats: bool
-    seed: int
-    agents_at_once: int | None
+    trainable: Any = None
+    optimizer: optax.GradientTransformation | None = None
+    num_classes: int | None = None
+    agents_at_once: int | None = None
     wants_masks: bool | None = None
     _checked_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
+    _warned_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
     _subset_forms: dict[tuple[str, ...], str] = dataclasses.field(default_factory=dict)
 
     @messages.python_names(messages.LIBRARY_SPELLINGS)
@@ -117,6 +100,23 @@ class StepParts:
         )
         return layout.for_user(new_state, state.params), metrics
 
+    def step_of_run(
+        self, state: TrainState, batch: Batch | PrivateBatch
+    ) -> tuple[TrainState, StepMetrics]:
+        """Like `step`, for the trainer, which has checked the labels and counts the private steps.
+
+        The network must be that of the devices, and the model must hold any frozen parameters.
+        """
+        layout, rows = (
+            Layout(trees.shapes_of_one(state.params), None),
+            len(jax.tree.leaves(state.params)[0]),
+        )
+        frozen, stacked = layout.frozen(state.params), _stacked_batch(batch, rows, self.objective)
+        new_state, metrics, _ = self._advance(
+            self.network, layout, layout.for_algorithm(state), frozen, batch, stacked
+        )
+        return layout.for_user(new_state, state.params), metrics
+
     def network_on(self, devices: int = 1, sites: bool = False) -> Network:
         """Returns the network for some devices, or for sites, between which no data may move."""
         network = copy.copy(self.network)
@@ -128,25 +128,11 @@ class StepParts:
         network.schedule = device_blocks.make_schedule(network.topology, devices, sites)
         return network
 
-    def obstacles_to_masks(self) -> list[secure_sums.Obstacle]:
-        """Returns the arguments with which real sites cannot use secure sums."""
-        return secure_sums.obstacles_of_step(
-            self.method, self.network, self.objective, self.gossip_batch_stats
-        )
-
     def with_masks(self, is_masked: bool) -> "StepParts":
         """Returns the parts with secure sums, or with plain ones."""
         network = copy.copy(self.network)
         vars(network).update(secure_sums=is_masked)  # The field is frozen.
         return dataclasses.replace(self, network=network)
-
-    def closing_over_frozen(self, params: PyTree) -> "StepParts":
-        """Returns parts whose model holds the frozen ones of `params`, and whose states omit them."""
-        layout = Layout(params, self.trainable)
-        if not layout.has_frozen:
-            return self
-        model = layout.bind(layout.freeze(self.model), params)
-        return dataclasses.replace(self, model=model, trainable=None)
 
     def for_fingerprint(self) -> "StepParts":
         """Returns the parts without the arithmetic of compression, and without their learning rate.
@@ -197,6 +183,10 @@ class StepParts:
         )
         return layout.for_user(state, trees.stack(params, self.network.topology.agents))
 
+    def state_shapes(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> TrainState:
+        """Returns the shapes and dtypes of `start`, without allocating the state."""
+        return jax.eval_shape(lambda x: self.start(x, inputs, jax.random.key(0)), variables)
+
     def step_on(
         self,
         network: Network,
@@ -218,7 +208,30 @@ class StepParts:
         """
         if isinstance(batch, AnnotatedBatch) and has_server_model(self.algorithm):
             batch = batch.with_spare_examples()
-        stacked = _stacked_batch(batch, agents, self.objective)
+        stacked = _stacked_batch(batch, agents // arguments.count_shards(), self.objective)
+        new_state, metrics, objective = self._advance(
+            network, layout, state, frozen, batch, stacked
+        )
+        if objective.privacy is not None:
+            new_state, metrics = budget.enforce(objective.privacy, state, new_state, metrics)
+        else:  # A private step must not react to one example.
+            if _has_mask(batch) and stacked.mask.shape[1:] not in self._warned_masks:
+                step_warnings.of_mask(self.choices)
+                self._warned_masks.add(stacked.mask.shape[1:])
+            if objective.loss_fn is None:
+                new_state = _fail_on_large_labels(new_state, stacked, objective.num_classes)
+        return new_state, metrics if self.optimizer is None else metrics._replace(lr=None)
+
+    def _advance(
+        self,
+        network: Network,
+        layout: Layout,
+        state: TrainState,
+        frozen: PyTree,
+        batch: Any,
+        stacked: Any,
+    ) -> tuple[TrainState, StepMetrics, Objective]:
+        """Takes the step on a `batch` that has been converted to `stacked`."""
         model_state, inputs = trees.shapes_of_one((state.model_state, stacked.inputs))
         variables = (layout.shapes, model_state)
         objective = self._objective_for(variables, inputs)
@@ -234,13 +247,9 @@ class StepParts:
         if isinstance(batch, AnnotatedBatch) and batch.origin is not None:
             stacked = self._as_subset(stacked, batch.origin, variables)
         new_state, metrics = step(state, stacked)
-        if len(batch) > 2 and batch[2] is not None:
+        if _has_mask(batch):
             self._check_mask(stacked, variables)
-        if objective.privacy is not None:
-            new_state, metrics = budget.enforce(objective.privacy, state, new_state, metrics)
-        elif objective.loss_fn is None:  # A private step must not react to one example.
-            new_state = _fail_on_large_labels(new_state, stacked, objective.num_classes)
-        return new_state, metrics if self.optimizer is None else metrics._replace(lr=None)
+        return new_state, metrics, objective
 
     def checked_batch(self, batch: Batch) -> Batch:
         """Converts a batch of held-out examples; see `scorer.Task`."""
@@ -324,8 +333,6 @@ class StepParts:
     def _check_loss(self, batch: Any, variables: tuple[PyTree, PyTree]) -> None:
         """Refuses a loss that compares examples if it is private, or if it cannot see the padding."""
         loss_fn, is_private = self.objective.loss_fn, self.objective.privacy is not None
-        if not is_private:
-            step_warnings.of_mask(self.choices)
         if loss_fn is None:
             return
         inputs, targets = trees.shapes_of_one((batch.inputs, batch.labels))
@@ -402,7 +409,11 @@ def _typed_key(key: jax.Array | None, seed: int) -> jax.Array:
     return jax.random.wrap_key_data(key)
 
 
-def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
+def _has_mask(batch: Any) -> bool:
+    return len(batch) > 2 and batch[2] is not None
+
+
+def _stacked_batch(batch: Any, rows: int, objective: Objective) -> Any:
     """Checks a batch, and converts it to the form that the trainer's step takes."""
     stack = arguments.stacked_batch if objective.loss_fn is None else arguments.stacked_examples
     if objective.privacy is not None:
@@ -412,7 +423,7 @@ def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
                 "sampling and noise keys. Take the batches from ccl_jax.private_batches."
             )
         budget.check_batch(batch, objective.privacy)
-        inputs, labels, mask = stack(*batch[:3], agents)
+        inputs, labels, mask = stack(*batch[:3], rows)
         if mask.dtype != bool:
             raise ValueError(
                 "The mask has weights, but differential privacy clips the gradient of each example. "
@@ -428,4 +439,4 @@ def _stacked_batch(batch: Any, agents: int, objective: Objective) -> Any:
         raise ValueError(
             f"batch is a {type(batch).__name__}. Pass a ccl_jax.Batch, or a tuple (inputs, labels)."
         )
-    return Batch(*stack(*Batch(*batch), agents))
+    return Batch(*stack(*Batch(*batch), rows))

@@ -1,6 +1,5 @@
 """Checks the arguments of `make_train_step`, and builds the `StepParts` that implement it."""
 
-import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -10,13 +9,12 @@ import optax
 from ccl_jax import algorithms
 from ccl_jax._core import messages, ranges
 from ccl_jax._core.batch import Batch
-from ccl_jax.algorithms import Algorithm, Method, capabilities, contracts, optimizers
-from ccl_jax.algorithms.base import Created
+from ccl_jax.algorithms import Algorithm, Method, capabilities
 from ccl_jax.graphs import without_default_weights
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Faults, Speeds
 from ccl_jax.privacy import Mechanism, PrivateBatch
-from ccl_jax.training import FunctionalModel, assemble, default_rate, known_problems, private_step
+from ccl_jax.training import FunctionalModel, procedure
 from ccl_jax.training.custom_loss import LossFn
 from ccl_jax.training.library import arguments, loss_checks, model_checks, step_warnings
 from ccl_jax.training.library.arguments import ApplyFn, TopologyLike
@@ -211,39 +209,23 @@ def make_train_step(
       ((4, 16, 3), ['data_variant', 'model_variant'])
     """
     source = model_checks.as_functional(model)
-    trainable = source.trainable if trainable is None else trainable
     algorithm = algorithms.unwrap_optimizer(algorithm)
-    method = algorithms.get(algorithm) if isinstance(algorithm, str) else None
     options = {
         name: algorithms.unwrap_optimizer(value) for name, value in (hyperparameters or {}).items()
     }
     if gossip_rate is not None:
         options["gossip_rate"] = gossip_rate
-    built_algorithm = _build_algorithm(algorithm, options)
-    optimizer = options.get("optimizer", algorithm)
-    schedule = _make_schedule(learning_rate, optimizer)
-    is_optax = isinstance(algorithm, optax.GradientTransformation)
-    if isinstance(algorithm, Created):
-        method = dataclasses.replace(algorithm.method, capabilities=algorithm.capabilities)
-        options = dict(algorithm.hyperparameters)
-    name = method.name if method else "optax" if is_optax else None
-    graph = _topology_for(algorithms.get("optax") if is_optax else method, topology)
+    method, optimizer = procedure.method_of(algorithm), options.get("optimizer", algorithm)
+    graph = _topology_for(method, topology)
     if method and not method.gossips:  # Stored runs at sites have a fingerprint of the weights.
         graph = without_default_weights(graph)
-    compression, has_own_rate = compression or "none", "gossip_rate" in options
-    is_built = isinstance(algorithm, Algorithm)
-    if name and not is_built:
-        rate = default_rate.choose(name, options, compression, graph, gossip_steps)
-        if rate is not None:
-            options["gossip_rate"] = rate
-            built_algorithm = _build_algorithm(algorithm, options)
     ranges.check_range("seed", seed, ranges.SEED)
     ranges.check_range("agents_at_once", agents_at_once, ranges.WHOLE_COUNT)
     loss_checks.check_task(loss_fn, num_classes)
 
     weights_by_class = () if class_weights is None else tuple(map(float, class_weights))
-    network, objective = assemble(
-        method,
+    built = procedure.build(
+        algorithm,
         options,
         graph,
         Objective(
@@ -266,7 +248,10 @@ def make_train_step(
             loss_fn=loss_fn,
             microbatch_size=microbatch_size,
         ),
-        compression=compression,
+        _make_schedule(learning_rate, optimizer),
+        learning_rate=learning_rate if isinstance(learning_rate, (int, float)) else None,
+        unnormalized_model=model_checks.unnormalized_name(source),
+        compression=compression or "none",
         faults=faults,
         seed=seed,
         gossip_batch_stats=gossip_batch_stats,
@@ -276,76 +261,27 @@ def make_train_step(
         speeds=speeds,
         secure_sums=bool(secure_sums),
     )
-    if privacy is not None:
-        private_step.check_algorithm(built_algorithm)
     if method and method.capabilities and method.capabilities.float64:
         capabilities.check_platform(method, jax.default_backend())  # The lookup starts JAX.
 
-    choices = known_problems.Choices(
-        algorithm=name,
-        hyperparameters=options,
-        learning_rate=learning_rate if isinstance(learning_rate, (int, float)) else None,
-        compression=compression,
-        faults=network.faults,
-        gossip_steps=gossip_steps,
-        lambda_m=lambda_m,
-        lambda_d=lambda_d,
-        distance=distance,
-        unnormalized_model=model_checks.unnormalized_name(source),
-        clip_norm=clip_norm,
-        sam_rho=sam_rho,
-        logit_adjustment=logit_adjustment,
-    ).following(built_algorithm)
+    choices = built.choices
     if "schedule_steps" in choices.settings.keys() - choices.hyperparameters.keys():
         raise ValueError(
             f"{choices.algorithm} has schedules of its own, which need the length of the run. Pass "
             'hyperparameters={"schedule_steps": STEPS}.'
         )
-    if not has_own_rate:
-        known_problems.refuse_unstable_defaults(choices, built_algorithm, graph)
-    step_warnings.of_arguments(choices, built_algorithm, graph, objective)
+    step_warnings.of_arguments(choices, built.algorithm, graph, built.objective)
 
     parts = StepParts(
+        **vars(built),
         model=source,
-        trainable=trainable,
-        method=algorithms.get("optax") if is_optax else method,
-        hyperparameters=options,
-        algorithm=built_algorithm,
-        network=network,
-        objective=objective,
-        schedule=schedule,
+        trainable=source.trainable if trainable is None else trainable,
         optimizer=optimizer if isinstance(optimizer, optax.GradientTransformation) else None,
-        choices=choices,
         num_classes=num_classes,
-        gossip_batch_stats=gossip_batch_stats,
-        seed=seed,
         agents_at_once=agents_at_once,
         wants_masks=None if secure_sums is None else bool(secure_sums),
     )
     return parts.init, parts.step
-
-
-def _build_algorithm(algorithm: Any, options: Mapping[str, Any]) -> Algorithm:
-    """Builds an `Algorithm` from a name or an Optax optimizer, with the given hyperparameters."""
-    if isinstance(algorithm, str):
-        return algorithms.get(algorithm).make(**options)
-    is_optax = isinstance(algorithm, optax.GradientTransformation)
-    if not is_optax and not isinstance(algorithm, Algorithm):
-        raise ValueError(
-            f"algorithm is a {type(algorithm).__name__}. Pass a name such as 'qg-dsgdm-n', an Optax "
-            "optimizer such as optax.adam(1e-3), or an Algorithm."
-        )
-    if unused := [name for name in options if not (is_optax and name == "gossip_rate")]:
-        raise ValueError(
-            f"{', '.join(unused)} cannot be set, because the algorithm is already built. Pass "
-            "hyperparameters to the function that builds the algorithm."
-        )
-    if not is_optax:
-        contracts.check_functions("the algorithm", algorithm)
-        return algorithm
-    gossip_rate = options.get("gossip_rate", 1.0)
-    contracts.check_value("the Optax optimizer", "gossip_rate", gossip_rate, 1.0)
-    return optimizers._from_transformation(algorithm, gossip_rate)
 
 
 def _make_schedule(learning_rate: optax.ScalarOrSchedule | None, algorithm: Any) -> optax.Schedule:

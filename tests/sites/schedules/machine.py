@@ -19,8 +19,8 @@ import numpy as np
 from ccl_jax import models, training
 from ccl_jax.devices import environment
 from ccl_jax.network import _sum_plan, _tiles
-from ccl_jax.runs import summary, trainer
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs import results, trainer
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import directory, signals
 from ccl_jax.sites._transport import diagnosis, frames, link, node
@@ -42,7 +42,6 @@ from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step import site_step
 from ccl_jax.sites.images.task import ImageTask
-from ccl_jax.training import evaluation
 from tests.sites.schedules import secrecy
 from tests.sites.schedules.plan import STEPS
 
@@ -385,13 +384,12 @@ def _install_caches(patch):
     patch.setattr(fingerprints, "versions", functools.cache(fingerprints.versions))
     patch.setattr(site_step.SiteStep, "_compile", cached_step)
     patch.setattr(
-        training.initial_state, "_for_one_call", jax.jit
+        training.initial_state, "for_one_call", jax.jit
     )  # Its compiler options cannot be nested.
     patch.setattr(training, "init_state", cached_state)
     patch.setattr(models, "shapes", functools.cache(shapes))
     patch.setattr(models, "forward_bytes", functools.cache(forward_bytes))
-    patch.setattr(ImageFitter, "models_of", lambda _, x: (x.params, x.model_state))
-    patch.setattr(evaluation, "forget_own", lambda model: None)
+    patch.setattr(Fitter, "models_of", lambda _, x: (x.params, x.model_state))
     patch.setattr(environment, "keep_programs", lambda folder: None)
     patch.setattr(provenance, "made_with", lambda: made_with)
-    patch.setattr(summary, "made_with", lambda: made_with)
+    patch.setattr(results, "made_with", lambda: made_with)

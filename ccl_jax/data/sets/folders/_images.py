@@ -7,8 +7,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.data.dataset import TEST_PART, Origins
+from ccl_jax.data.dataset import Origins
 from ccl_jax.data.sets.folders._manifest import TEST, TRAIN, Manifest, Row, by_site, number_classes
+from ccl_jax.data.splits import TEST_PART
 
 _LISTED_CLASSES = 20
 

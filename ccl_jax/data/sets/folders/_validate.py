@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ccl_jax.data import grouped_splits
-from ccl_jax.data.dataset import IMAGE, PATIENT, drawn_for_test
+from ccl_jax.data import splits
+from ccl_jax.data.dataset import IMAGE, PATIENT
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import composed
 from ccl_jax.data.sets.folders._layout import FOLDER_NAMES
@@ -155,12 +155,8 @@ def _ordered(root: pathlib.Path, rows: Sequence[Row]) -> list[Row]:
 
 
 def _draw(rows: Sequence[Row], strata: np.ndarray) -> list[Row]:
-    if rows[0].group.name:
-        is_test = grouped_splits.draw_test_groups(
-            strata, np.array([row.group.name for row in rows])
-        )
-    else:
-        is_test = drawn_for_test(strata)
+    groups = np.array([row.group.name for row in rows]) if rows[0].group.name else None
+    is_test = splits.by_class(strata, groups)
     train, test = drawn(TRAIN), drawn(TEST)
     return [
         row._replace(split=test if held else train) for row, held in zip(rows, is_test, strict=True)
@@ -208,10 +204,10 @@ def _hold_out_by_site(root: pathlib.Path, rows: list[Row], needs_draw: bool) -> 
     result = []
     for index, (site, own) in enumerate(by_site(rows).items()):
         # `_images.of_sites` deals the shared test images out to the sites in turn.
-        splits = {row.split.text for row in own} | ({TEST} if index < len(shared) else set())
-        if TEST not in splits or (needs_draw and (not has_groups or TRAIN not in splits)):
+        sides = {row.split.text for row in own} | ({TEST} if index < len(shared) else set())
+        if TEST not in sides or (needs_draw and (not has_groups or TRAIN not in sides)):
             own = _draw_at_site(root, site, own)
-        elif TRAIN not in splits:
+        elif TRAIN not in sides:
             raise ValueError(
                 f"Site {site} has only test images. Mark some of its images as training images, or "
                 "leave their site empty so that all sites share them."

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ccl_jax.data.dataset import Origins, channels_come_first, check_images, drawn_for_test
-from ccl_jax.data.grouped_splits import draw_test_groups
+from ccl_jax.data.dataset import Origins, channels_come_first, check_images
 from ccl_jax.data.sets.formats import groups
+from ccl_jax.data.splits import by_class
 
 _COUNTED = 1000  # Numbers below always count classes.
 _RESIZING_MARGIN = 1.001  # Resizing can raise a pixel slightly above white.
@@ -110,7 +110,7 @@ def _with_drawn_test(subject: str, found: Arrays) -> Arrays:
             "label per image."
         )
     if origins is None or origins.groups is None:
-        test = drawn_for_test(labels)
+        test = by_class(labels)
     else:
         test = _draw_groups(f"{subject}: {found.group_source}", labels, origins.groups)
     if users is not None and users.shape == test.shape:  # Others are for the `Dataset` to refuse.
@@ -143,7 +143,7 @@ def _draw_groups(subject: str, labels: np.ndarray, names: np.ndarray) -> np.ndar
     # If each group is the only one of its most frequent class, the classes cannot guide the choice.
     for strata in (labels, np.zeros_like(labels)):
         with contextlib.suppress(ValueError):
-            is_test = draw_test_groups(strata, names)
+            is_test = by_class(strata, names)
             if np.isin(labels[is_test], labels[~is_test]).all():
                 return is_test
     raise ValueError(

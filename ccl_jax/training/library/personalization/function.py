@@ -9,11 +9,11 @@ import numpy as np
 
 from ccl_jax._core import messages, ranges
 from ccl_jax._core.names import look_up
+from ccl_jax.data.examples import Reader
 from ccl_jax.data.missing_values import refuse_masked
 from ccl_jax.training import metrics, scorer
 from ccl_jax.training.library import bad_data, examples, step_parts
 from ccl_jax.training.library.evaluation import checked_scorer
-from ccl_jax.training.library.examples import Examples
 from ccl_jax.training.library.personalization.selection import NOT_PRIVATE, PersonalModel, adapt
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.metrics import Metric
@@ -126,7 +126,7 @@ def _checked_groups(groups: Any, size: int) -> np.ndarray:
 
 
 def _check_model(
-    parts: StepParts, variables: scorer.Variables, data: Examples, batch_size: int
+    parts: StepParts, variables: scorer.Variables, data: Reader, batch_size: int
 ) -> None:
     """Raises ValueError if the variables or the examples do not fit the model and its loss."""
     batch = data.batch(np.zeros((1, batch_size), int))

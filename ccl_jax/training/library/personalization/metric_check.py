@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from ccl_jax.data.examples import Reader
 from ccl_jax.training import scores
 from ccl_jax.training.library.personalization.passes import Agent, Results
 from ccl_jax.training.metrics import Metric
@@ -22,20 +23,19 @@ PyTree = Any
 _ROUNDING = 1e-6
 
 
-@dataclasses.dataclass(frozen=True)
-class _Rows:
-    """Some examples of an agent as `scorer.Examples`. Padding avoids a compilation for each length."""
+class _Rows(Reader):
+    """Some examples of an agent. Padding their batches avoids a compilation for each length."""
 
-    agent: Agent
-    rows: np.ndarray
-    has_weights: bool = True
+    has_weights = True
 
-    @property
-    def size(self) -> int:
-        return len(self.rows)
+    def __init__(self, agent: Agent, rows: np.ndarray) -> None:
+        self._agent, self._rows, self.size = agent, rows, len(rows)
 
-    def batch(self, rows: np.ndarray, mask: np.ndarray | None = None) -> Any:
-        return self.agent.batch(self.rows[rows[0]])
+    def take(self, rows: np.ndarray, epoch: int = 0) -> tuple[PyTree, ...]:
+        return self._agent.examples.take(self._rows[rows], epoch)
+
+    def batch(self, rows: np.ndarray, mask: np.ndarray | None = None, epoch: int = 0) -> Any:
+        return self._agent.batch(self._rows[rows[0]])
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,8 +66,7 @@ class MetricCheck:
     @functools.cached_property
     def _scorer(self) -> Scorer:
         agent = self.agent
-        first = _Rows(agent, np.zeros(1, int))
-        return Scorer.of(agent.task, agent.variables, first, [self.metric], agent.batch_size)
+        return Scorer(agent.task, agent.variables, agent.batch(np.zeros(1, int)), [self.metric])
 
     def _value(self, models: Sequence[PyTree], rows: Sequence[np.ndarray]) -> float:
         agent, totals = self.agent, []

@@ -13,12 +13,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ccl_jax import losses
 from ccl_jax._core.batch import Batch
 from ccl_jax._core.constants import Jit
-from ccl_jax.training import custom_loss, example_weights, gradient, scorer, scores
+from ccl_jax.data.examples import Reader
+from ccl_jax.training import custom_loss, example_weights, scorer
 from ccl_jax.training.library.parameters import Layout
-from ccl_jax.training.objective import Objective
 
 PyTree = Any
 
@@ -60,7 +59,7 @@ class Agent:
 
     task: Task
     variables: scorer.Variables
-    examples: scorer.Examples
+    examples: Reader
     batch_size: int
 
     @functools.cached_property
@@ -83,7 +82,7 @@ class Agent:
 
 def mean_loss(task: Task, trained: PyTree, variables: scorer.Variables, batch: Any) -> jax.Array:
     """Returns the loss of training on a batch `[1, batch, ...]`, without feature losses."""
-    return scorer.loss_and_metrics(task.objective, *_outputs(task, trained, variables, batch))[0]
+    return scorer.mean_loss(task.objective, *_outputs(task, trained, variables, batch))
 
 
 def compiled(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -94,7 +93,7 @@ def compiled(function: Callable[..., Any]) -> Callable[..., Any]:
 @compiled
 def _evaluate(task: Task, trained: PyTree, variables: scorer.Variables, batch: Any) -> Results:
     outputs, local = _outputs(task, trained, variables, batch)
-    values = _losses(task.objective, outputs, local).astype(jnp.float32)
+    values = scorer.losses_and_metrics(task.objective, outputs, local)[0].astype(jnp.float32)
     weights = local.mask.astype(jnp.float32)
     weighted = jnp.where(weights != 0, weights * values, 0)
     per_example: Any = functools.partial(example_weights.summed_to, shape=weights.shape[:1])
@@ -108,20 +107,6 @@ def _outputs(
     params = Layout(shared, task.trainable).complete(trained, shared)
     local = Batch(*jax.tree.map(lambda x: x[0], task.checked_batch(batch)))
     return task.outputs((params, model_state), local.inputs), local
-
-
-def _losses(objective: Objective, outputs: PyTree, batch: Batch) -> jax.Array:
-    """Returns the loss of each example, or of each token if the mask has one value per token."""
-    if objective.loss_fn is not None:
-        return custom_loss.call(objective.loss_fn, outputs, batch.labels, batch.mask)[0]
-
-    def of_one(features: jax.Array, logits: jax.Array, label: jax.Array) -> jax.Array:
-        one = losses.Own(features[None], logits[None], label[None], jnp.ones(1, bool))
-        cross_entropy = scores.of_examples(one.logits, one.labels)["loss"]
-        return gradient.classification_loss(objective, one, cross_entropy, one.mask)
-
-    features, logits = outputs
-    return jax.vmap(of_one)(features, logits, batch.labels)
 
 
 def _classes(outputs: PyTree, batch: Batch) -> tuple[Any, Any]:

@@ -6,7 +6,6 @@ The shared model has been trained on both halves, which biases the test in its f
 """
 
 import dataclasses
-import hashlib
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -17,6 +16,7 @@ import optax
 
 from ccl_jax._core import messages
 from ccl_jax._core.randomness import Stream, generator
+from ccl_jax.data.examples import Reader, records_of
 from ccl_jax.training import scorer
 from ccl_jax.training.library.personalization import shift, tuning
 from ccl_jax.training.library.personalization.metric_check import MetricCheck
@@ -122,7 +122,7 @@ class _Halves:
 def adapt(
     task: Task,
     variables: scorer.Variables,
-    examples: scorer.Examples,
+    examples: Reader,
     batch_size: int,
     groups: np.ndarray | None,
     seed: int,
@@ -162,13 +162,12 @@ def adapt(
 
 def _copies(agent: Agent, rows: np.ndarray) -> np.ndarray:
     """Returns groups in which identical examples stay together, because they cannot test each other."""
-    groups, first_rows = np.arange(agent.examples.size), dict[bytes, int]()
+    groups, first_rows = np.arange(agent.examples.size), dict[int, int]()
     for start in range(0, len(rows), agent.batch_size):
         some = rows[start : start + agent.batch_size]
-        leaves = [np.asarray(x)[0] for x in jax.tree.leaves(tuple(agent.batch(some))[:2])]
-        for position, row in enumerate(some.tolist()):
-            digest = hashlib.sha256(b"".join(x[position].tobytes() for x in leaves)).digest()
-            groups[row] = first_rows.setdefault(digest, row)
+        records = records_of(jax.tree.map(lambda x: np.asarray(x)[0], tuple(agent.batch(some))[:2]))
+        for row, record in zip(some.tolist(), records, strict=False):
+            groups[row] = first_rows.setdefault(hash(record), row)
     return groups
 
 

@@ -1,0 +1,126 @@
+"""Applies the rules of `data.splits` to a dataset of images."""
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from ccl_jax.data import image_readers, splits
+from ccl_jax.data.dataset import Dataset, Origins
+from ccl_jax.data.examples import Examples
+from ccl_jax.data.sets import spelling
+from ccl_jax.runs.adapters.images import in_memory
+from ccl_jax.runs.adapters.images.sources import AnyDataset
+from ccl_jax.runs.config import BY_CLIENT, IN_MEMORY, OWN, Config
+
+
+def select(config: Config, dataset: Any, omits_tests: bool = True) -> Any:
+    """Returns the images that a run trains on and is evaluated on; see `splits.Rules`."""
+    rules = dataclasses.replace(
+        config.split_rules(),
+        is_private=config.dp_epsilon is not None and isinstance(dataset, Dataset),
+        fewest_clients=config.agents if config.partition in BY_CLIENT else 0,
+        separates=_is_own(config, dataset),
+        omits_tests=omits_tests,
+    )
+    # A reader's draw takes a fifth of each class, so removing one image would move others across it.
+    is_redrawn = rules.is_private and _has_drawn_test(dataset)
+    if is_redrawn:
+        dataset = _pooled(dataset)
+    train, test = _examples(dataset, rules.separates, rules.is_private)
+    notes = []
+    if is_redrawn:
+        train, test = splits.hold_out_test(train, rules)
+        notes.append(_describe_redraw(dataset, train, test))
+    selected = splits.select(train, test, rules)
+    dataset = _with_examples(dataset, selected._replace(notes=(*notes, *selected.notes)))
+    if is_redrawn and not rules.validation and dataset.test_origins is not None:
+        return dataclasses.replace(dataset, test_origins=dataset.test_origins._replace(drawn=True))
+    return dataset
+
+
+def apart_from(
+    dataset: Dataset, others: Sequence[Dataset], is_private: bool, shares_groups: bool
+) -> Dataset:
+    """Separates a site's images from those of other sites, as `select` does within one site.
+
+    With `shares_groups`, the name of a group has the same meaning at all these sites.
+    """
+    train, test = _examples(dataset, with_copies=True)
+    elsewhere = [_examples(other, with_copies=True)[0 if is_private else 1] for other in others]
+    if not shares_groups:
+        elsewhere = [dataclasses.replace(x, groups=None) for x in elsewhere]
+    separate = splits.omit_tests if is_private else splits.omit_training
+    return _with_examples(dataset, separate(train, test, *elsewhere))
+
+
+def _examples(
+    dataset: AnyDataset, with_copies: bool, with_names: bool = False
+) -> tuple[Examples, Examples]:
+    train, test = image_readers.examples_of(dataset)
+    if with_copies:
+        train.contents, test.contents = image_readers.find_copies(dataset)
+    if with_names and isinstance(dataset, Dataset) and dataset.train_origins is not None:
+        # The usual spelling of an identifier depends on other images, but its key does not.
+        _, _, identifiers = dataset.train_origins.group_columns()
+        train.names = np.array(
+            [spelling.key(x) if x else None for x in identifiers.tolist()], object
+        )
+    return train, test
+
+
+def _with_examples(dataset: Any, selected: splits.Selection) -> Any:
+    train, test, notes = selected
+    if train.groups is None and dataset.train_groups is not None:  # The split has dissolved them.
+        lost = (
+            ("train_origins", "test_origins") if isinstance(dataset, Dataset) else ("train_groups",)
+        )
+        dataset = dataclasses.replace(dataset, **dict.fromkeys(lost))
+    if test.source is train.source:
+        dataset = dataset.select(train.rows, test.rows)
+    else:
+        dataset = dataset if train.is_whole else dataset.select(train.rows)
+        dataset = dataset if test.is_whole else dataset.select_test(test.rows)
+    return dataclasses.replace(dataset, notes=(*dataset.notes, *notes)) if notes else dataset
+
+
+def _is_own(config: Config, dataset: AnyDataset) -> bool:
+    """Built-in datasets keep their published splits, and so does a `Dataset` that a user has built."""
+    if isinstance(dataset, in_memory.FloatDataset):
+        return in_memory.separates_copies(config)
+    is_array = dataset.name == IN_MEMORY and getattr(dataset, "measured_constants", False)
+    return is_array or dataset.name in OWN or dataset.name.startswith("hub:")
+
+
+def _has_drawn_test(dataset: Dataset) -> bool:
+    return dataset.drawn_test or bool(dataset.test_origins and dataset.test_origins.drawn)
+
+
+def _describe_redraw(pooled: Dataset, train: Examples, test: Examples) -> str:
+    unit = "image" if train.groups is None else "patient"
+    if pooled.train_units is not None:
+        unit = " or ".join(np.unique(pooled.train_units[train.rows]))
+    return (
+        f"Because the run is private, each {unit} is held out with probability {splits.TEST_PART:.0%}, "
+        f"independently of the others. This gives {train.size:,} training and {test.size:,} test images."
+    )
+
+
+def _pooled(dataset: Dataset) -> Dataset:
+    """Returns a dataset whose training images are all images."""
+
+    def both(train: np.ndarray | None, test: np.ndarray | None) -> np.ndarray | None:
+        return None if train is None or test is None else np.concatenate([train, test])
+
+    origins, train, test = None, dataset.train_origins, dataset.test_origins
+    if train is not None and test is not None:
+        origins = Origins.concatenate([train, test])
+    return dataclasses.replace(
+        dataset,
+        train_images=np.concatenate([dataset.train_images, dataset.test_images]),
+        train_labels=np.concatenate([dataset.train_labels, dataset.test_labels]),
+        users=both(dataset.users, dataset.test_users),
+        test_users=None,
+        train_origins=origins,
+    )

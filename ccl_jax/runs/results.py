@@ -1,0 +1,167 @@
+"""What a run writes about its data and its results."""
+
+import dataclasses
+import functools
+import io
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from ccl_jax import plots
+from ccl_jax.data import partition
+from ccl_jax.devices import hosts
+from ccl_jax.runs.config import TASK, Config
+from ccl_jax.runs.preparation import Run, protection
+from ccl_jax.runs.preparation.provenance import made_with
+from ccl_jax.runs.reporting import clients, drawing, statistics
+from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
+from ccl_jax.training import jackknife
+from ccl_jax.training.loop import Timing
+from ccl_jax.training.progress import Row
+from ccl_jax.training.scorer import Variables
+
+
+class Trained(NamedTuple):
+    """The outcome of training.
+
+    Attributes:
+      rows: The metrics of all epochs.
+      timing: Where the time went.
+      parameters: The size of one model.
+      models: The agents' trained `(params, model_state)`, with leaves `[agents, ...]`. Sites keep their
+        models, and have None.
+    """
+
+    rows: list[Row]
+    timing: Timing
+    parameters: int
+    models: Variables | None
+
+
+def write_data(run: Run) -> None:
+    """Describes the model and how the data are divided and protected, before training."""
+    config, class_names = run.config, tuple(run.problem.class_names)
+    run.problem.write(run)
+    protection.save_releases(run.directory, run.data.releases)
+    if run.data.guarantee is not None:
+        run.directory.write_json("privacy.json", run.data.guarantee._asdict())
+    run.directory.write_json("partition.json", run.data.report)
+    write_matrix_axes(run)
+    if not class_names:
+        return
+    title = f"{config.data_name}, {describe_partition(config)}"
+    if run.data.sites is not None:
+        title = f"{config.data_name}, images of each site"
+    of_split = tuple(map(tuple, run.class_counts.tolist())), title, class_names
+    draw(run, "partition.png", lambda: functools.partial(_draw_split, *of_split))
+
+
+def describe_partition(config: Config) -> str:
+    """How the training examples are divided among the agents, for the title of a figure."""
+    if config.partition.startswith("dirichlet"):
+        return f"{config.partition} split, alpha {config.alpha:g}"
+    if config.partition == TASK:
+        return "the task's own split"
+    return f"split by {config.partition}" if config.partition != "iid" else "iid split"
+
+
+def _draw_split(*of_split: Any, path: Path) -> None:
+    path.write_bytes(_picture_of_split(*of_split))
+
+
+@functools.lru_cache(maxsize=1)
+def _picture_of_split(
+    counts: tuple[tuple[int, ...], ...], title: str, class_names: tuple[str, ...]
+) -> bytes:
+    """A PNG of who holds which classes; methods that are compared have the same."""
+    picture: Any = io.BytesIO()
+    plots.class_bubbles(np.array(counts), picture, title, class_names)
+    return picture.getvalue()
+
+
+def write_summary(
+    run: Run, trained: Trained, best_checkpoint: int | None, more: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Writes the summary of a run with `more` entries, draws its figures, and returns the summary."""
+    config, rows, problem = run.config, trained.rows, run.problem
+    summary = _summarize(run, trained, best_checkpoint) | problem.summary_entries() | dict(more)
+    if trained.models is not None:
+        summary |= _of_final_models(run, trained.models)
+    if run.privacy is not None and run.data.guarantee is not None:
+        summary["privacy"] = run.privacy.summary() | run.data.guarantee._asdict()
+    # Results are on disk before figures are drawn.
+    run.directory.write_json("summary.json", summary)
+    metric = config.metrics()[0]
+    if rows[-1].get("samples_seen_per_agent_min") == 0:
+        hosts.note(
+            f"warning: {config.label}, seed {config.seed}: At least one agent has not trained on any "
+            "sample, because the run is too short for it to be sampled or to finish a step."
+        )
+    curve = {config.label: rows}
+    plot = functools.partial(plots.accuracy_curves, curve, metric=metric.name, unit=metric.unit)
+    draw(run, f"{metric.name}.png", lambda: plot)
+    problem.report(run, rows, problem.predictor.join(*trained.models) if trained.models else {})
+    return summary
+
+
+def _of_final_models(run: Run, models: Variables) -> dict[str, Any]:
+    """Returns the jackknife, and the results of each client."""
+    evaluation, metrics = run.evaluation, run.config.metrics()
+    final = evaluation.final(models)
+    entries: dict[str, Any] = {jackknife.KEY: evaluation.pseudo_values(final)}
+    if len(run.tested_agents) < run.config.agents:
+        entries["local_agents"] = list(run.tested_agents)
+    if run.problem.test.clients is not None:
+        entries["clients"] = clients.describe(run, evaluation.by_client(final))
+        for note in clients.notes(entries["clients"], metrics):
+            hosts.note(f"note: {note}")
+    return entries
+
+
+def draw(run: Run, name: str, make_plot: Callable[[], drawing.Plot | None]) -> None:
+    """Draws a figure of a run, if figures are wanted; one that fails is a warning."""
+    if hosts.is_first() and run.config.figures:
+        with plots.attempt(run.directory.path / "figures" / name):
+            if plot := make_plot():
+                drawing.draw(run.directory.figures / name, plot)  # Which makes the folder.
+
+
+def _summarize(run: Run, trained: Trained, best_checkpoint: int | None) -> dict[str, Any]:
+    """The entries of `summary.json` that all runs have."""
+    config, topology, counts = run.config, run.network.topology, run.class_counts
+    last, timing, devices = trained.rows[-1], trained.timing, jax.local_devices()
+    objective = dataclasses.asdict(dataclasses.replace(run.objective, loss_fn=None))
+    del objective["loss_fn"], objective["privacy"]
+    test = run.problem.test  # The examples of one group, such as a patient, count once.
+
+    def of_config(*names: str) -> dict[str, Any]:
+        return {name: getattr(config, name) for name in names}
+
+    return {
+        **of_config("label", "dataset", "algorithm", "lambda_m", "lambda_d"),
+        "topology": topology.name,
+        **of_config("agents", "alpha", "seed", "epochs"),
+        "steps": timing.steps,
+        "model": config.model,
+        "parameters": trained.parameters,
+        **{k: v for k, v in last.items() if k not in ("epoch", "step", "seconds_training")},
+        **objective,
+        "feature_losses": dict(objective["feature_losses"]),
+        "class_weights": list(objective["class_weights"]),
+        "spectral_gap": topology.spectral_gap,
+        "smallest_eigenvalue": topology.smallest_eigenvalue,
+        "label_divergence": partition.label_divergence(counts[counts.any(axis=1)]),
+        "samples_per_agent_min": int(counts.sum(axis=1).min()),
+        "samples_per_agent_max": int(counts.sum(axis=1).max()),
+        "best_checkpoint": best_checkpoint,
+        "seconds_compile": timing.seconds_compile,
+        "seconds_training": timing.seconds_training,
+        "seconds_evaluation": timing.seconds_evaluation,
+        "steps_per_second": timing.steps / max(timing.seconds_training, 1e-9),
+        "device": f"{devices[0].device_kind} x {len(devices)}",
+        "made_with": made_with(),
+        statistics.TEST_SIZE: test.size if test.groups is None else len(np.unique(test.groups)),
+    }

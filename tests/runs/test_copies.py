@@ -1,0 +1,112 @@
+"""No kind of run is tested on copies of its training examples, and epsilon counts them."""
+
+import numpy as np
+import pytest
+from flax import linen as nn
+
+import ccl_jax
+
+RNG = np.random.default_rng(0)
+DISTINCT = RNG.normal(size=(60, 4)).round(3).astype(np.float32)
+TRIPLED = np.tile(DISTINCT, (3, 1))
+ANSWERS = RNG.integers(2, size=(180, 4))
+
+CONFIG = ccl_jax.Config(agents=2, partition="iid", epochs=1, quiet=True, figures=False)
+PRIVATE = {"dp_epsilon": 1.0}
+
+
+class Net(nn.Module):
+    @nn.compact
+    def __call__(self, x):
+        return x, nn.Dense(2)(x)
+
+
+def labelled(inputs):
+    return inputs, (inputs[:, 0] > 0).astype(int)
+
+
+def of_task(data, **settings):
+    ccl_jax.tasks.register("copies", model=nn.Dense(2))(lambda _: data)
+    return ccl_jax.prepare(CONFIG.replace(task="copies", **settings))
+
+
+def of_table(folder, inputs, further_column=None, **settings):
+    rows = [
+        [*x, "yes" if y else "no", k]
+        for k, (x, y) in enumerate(zip(*labelled(inputs), strict=True))
+    ]
+    header = ["a", "b", "c", "d", "ill", *filter(None, [further_column])]
+    lines = [",".join(map(str, row[: len(header)])) for row in (header, *rows)]
+    (folder / "table.csv").write_text("\n".join(lines))
+    if "dp_epsilon" in settings:
+        bounds = "".join(f"{name} = {{ min = -4, max = 4 }}\n" for name in "abcd")
+        (folder / "schema.toml").write_text(f'ill = ["no", "yes"]\n{bounds}')
+        settings["schema"] = str(folder / "schema.toml")
+    table = {"task": "tabular", "data_dir": str(folder / "table.csv"), "label_column": "ill"}
+    return ccl_jax.prepare(CONFIG.replace(**table, **settings))
+
+
+def on_both_sides(run):
+    train, test = run.problem.train, run.problem.test
+    assert train.size and test.size
+    return set(train.records()) & set(test.records())
+
+
+@pytest.mark.parametrize("settings", [{}, {"validation": 0.25}, PRIVATE])
+def test_the_copies_of_a_row_stay_on_one_side(settings, tmp_path):
+    assert not on_both_sides(of_table(tmp_path, TRIPLED, **settings))
+    assert not on_both_sides(of_task(ccl_jax.tasks.TaskData(labelled(TRIPLED)), **settings))
+
+
+@pytest.mark.parametrize("settings", [{}, PRIVATE])
+def test_a_random_split_loses_no_row(settings, tmp_path):
+    problem = of_table(tmp_path, TRIPLED, **settings).problem
+    assert problem.train.size + problem.test.size == len(TRIPLED)
+
+
+def test_copies_at_other_clients_stay_on_the_same_side():
+    data = ccl_jax.tasks.TaskData(labelled(TRIPLED), train_clients=np.repeat([0, 1, 2], 60))
+    assert not on_both_sides(of_task(data))
+
+
+def test_the_copies_of_a_float_input_stay_on_one_side():
+    result = ccl_jax.train(CONFIG, labelled(TRIPLED), model=Net())
+    trained = result["samples_per_agent_min"] + result["samples_per_agent_max"]
+    assert trained % 3 == 0 and trained + result["independent_test_examples"] == len(TRIPLED)
+
+
+@pytest.mark.parametrize(("settings", "sizes"), [({}, (40, 20)), (PRIVATE, (45, 15))])
+def test_a_given_test_set_loses_its_overlap_with_training(settings, sizes):
+    run = of_task(
+        ccl_jax.tasks.TaskData(labelled(DISTINCT[:45]), labelled(DISTINCT[40:])), **settings
+    )
+    assert (run.problem.train.size, run.problem.test.size) == sizes
+    assert any(note.startswith("5 of") and "copies" in note for note in run.data.notes)
+
+
+def test_a_test_set_that_is_the_training_set_is_refused():
+    with pytest.raises(ValueError, match="60 of 60 training examples are copies of test examples"):
+        of_task(ccl_jax.tasks.TaskData(labelled(DISTINCT), labelled(DISTINCT)))
+
+
+def test_epsilon_counts_the_copies_of_a_row(tmp_path):
+    once, thrice = (of_table(tmp_path, x, **PRIVATE).data.guarantee for x in (DISTINCT, TRIPLED))
+    assert once.epsilon == 1 and thrice.epsilon > 2.5
+    assert "occurs 3 times" in thrice.statement
+
+
+def test_a_row_number_does_not_hide_copies(tmp_path):
+    assert not on_both_sides(of_table(tmp_path, TRIPLED, further_column="Unnamed: 0"))
+
+
+def test_equal_rows_with_different_identifiers_are_different_people(tmp_path):
+    assert on_both_sides(of_table(tmp_path, TRIPLED, further_column="patient_id"))
+    assert of_table(tmp_path, TRIPLED, "patient_id", **PRIVATE).data.guarantee.epsilon == 1
+    data = ccl_jax.tasks.TaskData(labelled(TRIPLED), train_groups=np.arange(len(TRIPLED)))
+    assert on_both_sides(of_task(data))
+
+
+def test_rows_that_are_equal_by_chance_are_no_copies(tmp_path):
+    run = of_table(tmp_path, ANSWERS, **PRIVATE)
+    assert on_both_sides(run) and run.data.guarantee.epsilon == 1
+    assert run.problem.train.size + run.problem.test.size == len(ANSWERS)
