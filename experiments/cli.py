@@ -14,7 +14,7 @@ from ccl_jax import algorithms
 from ccl_jax._core import launcher, settings
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
-from ccl_jax.runs import preparation, trackers
+from ccl_jax.runs import api, preparation, trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import saved_settings
@@ -128,7 +128,7 @@ def _stored_settings(workdir: str | None, defaults: Config) -> dict[str, Any]:
 
 def _submit(config: Config, values: flags.FlagValues) -> None:
     """Submits the command to Slurm as one job, and says where to look."""
-    preparation.check_settings(config)
+    api.check_settings(config)
     workdir = config.workdir or preparation.new_workdir(config)
     if not config.resume:
         RunDirectory(workdir).check_free()

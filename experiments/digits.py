@@ -13,8 +13,8 @@ import sys
 
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.runs import sweep
+from ccl_jax.runs.adapters.images import own_images
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import own_images
 from experiments import cli
 
 DEFAULTS = Config(dataset="digits", agents=8, alpha=0.1, model="digits-cnn", lr=0.1, epochs=60)

@@ -36,7 +36,7 @@ import safetensors.numpy
 from flax import traverse_util
 
 import ccl_jax
-from ccl_jax import privacy
+from ccl_jax import privacy, trees
 from ccl_jax._core.names import look_up
 from ccl_jax.data import images
 from ccl_jax.models import hub, to_torch
@@ -44,9 +44,9 @@ from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.loading import LoadedRun, LoadedTask
-from ccl_jax.runs.personal import NOT_PRIVATE
+from ccl_jax.runs.loaded_run import LoadedRun
 from ccl_jax.runs.storage.directory import RunDirectory, plain
+from ccl_jax.training.library.personalization import NOT_PRIVATE
 from experiments import extensions, trained
 from experiments._support import commands, onnx_export, site_models, task_models
 
@@ -84,9 +84,7 @@ def export(
     _check_model(run, form, everybody)
     whose = _file_stem(run, agent)
     variables = run.agents if everybody else run.variables(agent)
-    if isinstance(run, LoadedTask):
-        arrays = task_models.to_arrays(variables)
-    elif form == "pytorch":
+    if form == "pytorch":
         arrays = to_torch(
             run.config.model,
             variables["params"],
@@ -95,9 +93,7 @@ def export(
             batch_stats=variables.get("batch_stats", {}),
         )
     else:
-        # The paths of an NNX model contain list indices.
-        by_path = traverse_util.flatten_dict(variables)
-        arrays = {"/".join(map(str, keys)): x for keys, x in by_path.items()}
+        arrays = task_models.by_name(trees.to_plain(variables), "")
     # In the order of rows: safetensors writes the memory as it lies.
     arrays = {name: np.array(x, order="C") for name, x in jax.device_get(arrays).items()}
     path = path or run.directory / "export" / f"{whose}{format_.ending}"
@@ -107,9 +103,9 @@ def export(
     about = json.dumps(plain(describe(run, form, whose, arrays)), indent=2) + "\n"
     path.parent.mkdir(parents=True, exist_ok=True)
     with commands.whole(path) as partial:
-        if isinstance(run, LoadedTask) and form == "onnx":
+        if run.config.task is not None and form == "onnx":
             _onnx_tasks().write(partial, run, variables)
-        elif isinstance(run, LoadedTask) and form == "pretrained":
+        elif run.config.task is not None and form == "pretrained":
             _adapters().write(partial, run.model, _unflatten(arrays)["params"], _keeps_details(run))
         else:
             format_.write(partial, arrays, run)
@@ -152,12 +148,12 @@ def check(form: str) -> Format:
 
 def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
     """Raises ValueError for a model that has no such format."""
-    is_text = isinstance(run, LoadedTask) and run.text is not None
+    is_text = run.config.task is not None and run.text is not None
     if is_text and form in ("onnx", "pytorch"):
         raise ValueError(
             f"The task text does not support --format={form}. Use --format=pretrained."
         )
-    if isinstance(run, LoadedTask) and not is_text and form not in task_models.FORMATS:
+    if run.config.task is not None and not is_text and form not in task_models.FORMATS:
         raise ValueError(
             f"--format={form} supports only models of images. For a task, pass one of "
             f"{', '.join(task_models.FORMATS)}."
@@ -185,7 +181,7 @@ def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
 
 def describe(run: LoadedRun, form: str, whose: str, arrays: Arrays) -> dict[str, Any]:
     """What the JSON file says."""
-    is_task = isinstance(run, LoadedTask)
+    is_task = run.config.task is not None
     about = task_models.describe(run, arrays) if is_task else _of_images(run, form, arrays)
     if is_task and run.text is not None:
         about |= {"model": _model_name(run), "train": run.config.train, "classes": run.text.classes}
@@ -369,8 +365,9 @@ def how_to_predict(run: LoadedRun) -> str:
     names = [name for name in ("model", "norm", "train", "image_size") if own[name] != usual[name]]
     given = ", ".join(f"{name}={own[name]!r}" for name in names)
     return (
-        f"{first}import ccl_jax; from ccl_jax.data import augment; from ccl_jax.runs import "
-        f"preparation; model = preparation.make_model(ccl_jax.Config({given}), {info.num_classes}); "
+        f"{first}import ccl_jax; from ccl_jax.data import augment; "
+        "from ccl_jax.runs.adapters.images import make_model; "
+        f"model = make_model(ccl_jax.Config({given}), {info.num_classes}); "
         f"logits = model.apply(variables, augment.normalize(pixels, {mean}, {std}, {info.scale}))[1]"
     )
 
@@ -404,12 +401,12 @@ def main(argv: Sequence[str] | None = None) -> int:
             print(f"note: {_privacy(run)['statement']}", file=sys.stderr)
         print(f"written: {path}")
         print(f"described in: {path}.json")
-        if form == "onnx" and isinstance(run, LoadedTask):
+        if form == "onnx" and run.config.task is not None:
             print(
                 f"To predict, put your own rows into this code:\n{_onnx_tasks().example(run, path)}"
             )
             return
-        if form == "pretrained" and isinstance(run, LoadedTask):
+        if form == "pretrained" and run.config.task is not None:
             print(f"To predict from a list of texts:\n{_adapters().usage(path, run.model)}")
             return
         if form == "onnx":
@@ -426,7 +423,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if form == "pretrained":
             print("To predict from a list of PIL images:")
             print(predict)
-        elif isinstance(run, LoadedTask):
+        elif run.config.task is not None:
             if not everybody:
                 print(task_models.how_to_predict(run, path))
         elif form != "pytorch" and not everybody:

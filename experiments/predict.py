@@ -30,9 +30,11 @@ from absl import flags
 from ccl_jax import plots
 from ccl_jax._core import tables
 from ccl_jax.models import finetuning
+from ccl_jax.runs import api
+from ccl_jax.runs.adapters.images import ImageProblem, in_memory, stored_data
 from ccl_jax.runs.config import IN_MEMORY
-from ccl_jax.runs.loading import LoadedRun, LoadedTask
-from ccl_jax.runs.preparation import in_memory, stored_data
+from ccl_jax.runs.loaded_run import LoadedRun
+from ccl_jax.runs.preparation import building, provenance
 from ccl_jax.runs.reporting.statistics import accuracy_interval
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.summary import describe_test_images, text_table
@@ -208,7 +210,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         output = None if values.output is None else commands.output(values.output)
         selection, own = site_models.select(values), values.images
         run = selection.run
-        if isinstance(run, LoadedTask):
+        if run.config.task is not None:
             _predict_with_task(run, selection.agent, values, output)
             return
         if values.inputs:
@@ -235,7 +237,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _predict_with_task(
-    run: LoadedTask, agent: int | None, values: commands.FlagValues, output: Path | None
+    run: LoadedRun, agent: int | None, values: commands.FlagValues, output: Path | None
 ) -> None:
     if values.images or (output and not values.inputs):
         raise ValueError(
@@ -294,13 +296,15 @@ def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
             "--images with a folder of images or a .npz file."
         )
     config = run.config if data_dir is None else run.config.replace(data_dir=data_dir)
-    directory, data = RunDirectory(run.directory), None
+    directory, has_same_split = RunDirectory(run.directory), True
     if directory.own_agents() is None:
-        data = stored_data.load(config, directory)
-        dataset = data.dataset
+        problem = ImageProblem.of(api.make_request(config, directory))
+        # The stored checksum covers the partition, so the images are divided as for resuming.
+        divided, data = building.divide_as_stored(directory)(config.replace(resume=True), problem)
+        dataset, has_same_split = data.dataset, provenance.has_same_split(directory, divided, data)
     else:
         dataset = site_description.load(config, run.dataset.class_names)
-    stored_data.check_test_set(config, directory, dataset, data)
+    stored_data.check_test_set(config, directory, dataset, has_same_split)
     images = shown.test_set(dataset, run.dataset, config.max_unreadable)
     images.description = describe_test_images(config)
     if directory.own_agents() is not None and config.agents > 1 and config.process_id is None:

@@ -14,8 +14,9 @@ from typing import Any
 
 from ccl_jax.devices import hosts
 from ccl_jax.runs import sweep
-from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import own_images, sources, task_data
+from ccl_jax.runs.adapters.images import own_images
+from ccl_jax.runs.adapters.tasks import reading
+from ccl_jax.runs.config import BY_CLIENT, Config
 from experiments import cli
 
 DEFAULTS = Config(agents=8)
@@ -39,10 +40,10 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
 
 @hosts.together()
 def _for_task(config: Config, given: frozenset[str]) -> tuple[Config, Any]:
-    dataset = sources.read_task(config)
-    config = task_data.with_choices(config, dataset, given)
-    train = task_data.select(config, dataset).train
-    if "agents" in given or train.clients is None or config.partition not in task_data.BY_CLIENT:
+    dataset = reading.read(config)
+    config = reading.with_choices(config, dataset, given)
+    train = dataset.select(config.split_rules()).train
+    if "agents" in given or train.clients is None or config.partition not in BY_CLIENT:
         return config, dataset
     return config.replace(agents=len(train.by_client())), dataset
 

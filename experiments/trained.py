@@ -4,7 +4,8 @@ from pathlib import Path
 
 from absl import flags
 
-from ccl_jax.runs.loading import LoadedRun, load_run
+from ccl_jax.runs.api import load_run
+from ccl_jax.runs.loaded_run import LoadedRun
 from experiments._support.commands import FlagValues
 
 CONSENSUS, ALL, PERSONAL = "consensus", "all", "personal:"

@@ -23,12 +23,12 @@ import math
 import sys
 from collections.abc import Collection
 from pathlib import Path
+from typing import Any
 
 from ccl_jax.devices import hosts
 from ccl_jax.graphs import shallowest_trees
-from ccl_jax.runs import preparation, sweep
+from ccl_jax.runs import api, preparation, sweep
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import run_data, sources
 from ccl_jax.runs.storage.directory import RunDirectory
 from experiments import cifar10, cli
 from experiments._support import step_times, tuned_presets
@@ -79,9 +79,7 @@ def contestants(
     return {name: step_times.with_scaled_computation(x, config) for name, x in methods.items()}
 
 
-def _print_step_times(
-    config: Config, methods: dict[str, Config], dataset: sources.AnyDataset
-) -> None:
+def _print_step_times(config: Config, methods: dict[str, Config], dataset: Any) -> None:
     """Prints the modelled times of the three methods, and of two that suit slow links."""
     # The optimizer does not change the messages, and SOAP would take long to trace.
     tree = methods["tree-all-reduce"].replace(hparam=(), momentum=None)
@@ -126,8 +124,8 @@ def main(config: Config, given: frozenset[str] = frozenset()) -> None:
         )
     if (speeds := config.speeds()) is not None:
         speeds.for_agents(config.agents)  # Reports a wrong list or table before the data are read.
-    dataset = sources.first_set(config)
-    data = run_data.load(config, dataset)
+    dataset = api.read(config)
+    data = api.divide(config, dataset)
     methods = contestants(config, data.steps_per_epoch, int(data.partition.sizes.max()), given)
     if config.speeds() is not None:
         _print_step_times(config, methods, dataset)

@@ -21,7 +21,7 @@ from ccl_jax import models
 from ccl_jax._core.rewriting import rewrite
 from ccl_jax.data import augment
 from ccl_jax.models.finetuning import FineTuned, Model
-from ccl_jax.runs.loading import LoadedRun
+from ccl_jax.runs.loaded_run import LoadedRun
 
 INPUT, OUTPUTS = "pixels", ("logits", "probabilities")
 

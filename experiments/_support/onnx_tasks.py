@@ -18,7 +18,7 @@ import pyarrow as pa
 from onnx import helper
 
 import ccl_jax
-from ccl_jax.runs.loading import LoadedTask
+from ccl_jax.runs.loaded_run import LoadedRun
 from ccl_jax.tasks.tabular import Preprocessing, cells, encoding, files
 from experiments._support import onnx_export, task_models
 
@@ -31,7 +31,7 @@ _SPACE = r"[\s\pZ]"
 _FOLDED = {x.casefold(): x for x in map(chr, reversed(range(0x2000))) if len(x.casefold()) > 1}
 
 
-def write(path: Path, run: LoadedTask, variables: dict[str, Any]) -> None:
+def write(path: Path, run: LoadedRun, variables: dict[str, Any]) -> None:
     """Writes one model. Raises ValueError unless onnxruntime computes the outputs of `predict`."""
     onnx_export.check_size(variables)
     feeds, inputs = _array_examples(run) if run.table is None else _table_examples(run.table)
@@ -60,7 +60,7 @@ def write(path: Path, run: LoadedTask, variables: dict[str, Any]) -> None:
     onnx_export.verify(path, feeds, jax.device_get(expected))
 
 
-def example(run: LoadedTask, path: Path) -> str:
+def example(run: LoadedRun, path: Path) -> str:
     """Returns Python code that predicts with only onnxruntime and NumPy."""
     feeds, _ = _array_examples(run) if run.table is None else _table_examples(run.table)
     lines = ["import numpy as np, onnxruntime", "inputs = {"]
@@ -73,14 +73,14 @@ def example(run: LoadedTask, path: Path) -> str:
     return "\n".join(lines)
 
 
-def _outputs(run: LoadedTask, outputs: Any, rows: int) -> dict[str, jax.Array]:
+def _outputs(run: LoadedRun, outputs: Any, rows: int) -> dict[str, jax.Array]:
     if run.table is not None and not run.table.label.classes:
         return {"prediction": outputs[1]}
     named = task_models.named_outputs(run, outputs, rows)
     return {name: x for name, x in named.items() if name != "class" or run.task.loss_fn}
 
 
-def _array_examples(run: LoadedTask) -> tuple[Arrays, Any]:
+def _array_examples(run: LoadedRun) -> tuple[Arrays, Any]:
     """Returns random inputs, by the names in the ONNX file and in the form of the task."""
     rng, arrays = np.random.default_rng(0), {}
     for name, like in task_models.by_name(run.inputs, "inputs").items():
@@ -118,7 +118,7 @@ def _table_examples(table: Preprocessing) -> tuple[Arrays, Any]:
     return feeds, encoding.inputs(rows, table)
 
 
-def _with_named_inputs(proto: Any, run: LoadedTask, feeds: Arrays, arrays: list[str]) -> Any:
+def _with_named_inputs(proto: Any, run: LoadedRun, feeds: Arrays, arrays: list[str]) -> Any:
     """Replaces the inputs of a converted model, which are the task's `arrays`, by those of `feeds`."""
     proto = onnx.compose.add_prefix(proto, _INTERNAL, rename_outputs=False, rename_functions=False)
     graph = proto.graph

@@ -4,7 +4,8 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from ccl_jax.runs.loading import LoadedRun, with_personal_models
+from ccl_jax.runs.loaded_run import LoadedRun
+from ccl_jax.runs.loading import with_personal_models
 from ccl_jax.runs.storage.directory import RunDirectory
 from experiments import trained
 from experiments._support.commands import FlagValues

@@ -1,12 +1,12 @@
 """Estimates the modelled time of a step for several methods, without training them."""
 
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 
-from ccl_jax.runs import preparation, summary, trainer
+from ccl_jax.runs import api, preparation, summary, trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import sources
 from ccl_jax.training import Objective
 
 # The first exchanges are skipped, because slow agents have not yet delayed the distant ones.
@@ -31,11 +31,11 @@ def with_scaled_computation(method: Config, reference: Config) -> Config:
     return method.replace(seconds_per_step=seconds.tolist() if np.ptp(seconds) else seconds[0])
 
 
-def table(methods: Mapping[str, Config], dataset: sources.AnyDataset) -> str:
+def table(methods: Mapping[str, Config], dataset: Any) -> str:
     """Returns the modelled seconds of each method, with the share that the slowest agent computes."""
     rows = []
     for name, config in methods.items():
-        run = preparation.build(config.replace(seeds=1, workdir=None, resume=False), dataset)
+        run = api.build(config.replace(seeds=1, workdir=None, resume=False), dataset)
         assert run.network.rates is not None
         steps = _EXCHANGES * config.local_steps
         ends = trainer.modelled_seconds(run, 2 * steps)

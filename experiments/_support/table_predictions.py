@@ -10,7 +10,7 @@ import pyarrow as pa
 from scipy import special
 
 from ccl_jax._core.randomness import Stream, generator
-from ccl_jax.runs.loading import LoadedTask
+from ccl_jax.runs.loaded_run import LoadedRun
 from ccl_jax.runs.summary import number_format, text_table
 from ccl_jax.tasks.tabular import cells, encoding, new_rows
 from ccl_jax.tasks.tabular.files import Rows
@@ -21,11 +21,11 @@ _PROPORTIONS = ("auc", "accuracy", "balanced_accuracy")
 
 
 def predict(
-    run: LoadedTask, path: Path, agent: int | None, output: Path | None, check_scale: bool
+    run: LoadedRun, path: Path, agent: int | None, output: Path | None, check_scale: bool
 ) -> None:
     """Writes the prediction for each row. Prints the scores if the table has labels."""
     label, rows = run.label, new_rows.read(path, run.column_names)
-    outputs, notes = run.table_outputs(rows, agent, check_scale)
+    outputs, notes = run.table_outputs(run, rows, agent, check_scale)
     is_labelled = np.zeros(len(rows), bool)
     if label and rows.find(label.name):
         is_labelled = cells.is_filled(rows.column(label.name))
@@ -53,7 +53,7 @@ def predict(
         print(f"note: {note}", file=sys.stderr)
 
 
-def _report(run: LoadedTask, rows: Rows, outputs: np.ndarray, agent: int | None, path: Path) -> str:
+def _report(run: LoadedRun, rows: Rows, outputs: np.ndarray, agent: int | None, path: Path) -> str:
     """The intervals come from a jackknife that leaves out whole groups."""
     label = run.label
     assert label is not None

@@ -10,8 +10,9 @@ from flax import linen as nn
 
 from ccl_jax import trees
 from ccl_jax._core import limits
-from ccl_jax.runs import loading, summary
-from ccl_jax.runs.loading import LoadedTask
+from ccl_jax.runs import summary
+from ccl_jax.runs.adapters.tasks import scoring
+from ccl_jax.runs.loaded_run import LoadedRun
 from ccl_jax.runs.preparation import protection
 from ccl_jax.runs.storage import task_file
 from ccl_jax.runs.storage.directory import RunDirectory
@@ -28,10 +29,10 @@ _OMITTED_SUMS = (
 )
 
 
-def score(run: LoadedTask, agent: int | None, data_dir: str | None) -> tuple[str, bool]:
+def score(run: LoadedRun, agent: int | None, data_dir: str | None) -> tuple[str, bool]:
     """Returns a table of the task's metrics, and whether the data are the run's own."""
     config, task = run.config, run.task
-    scores, size, is_own = loading.score_task(run, agent, data_dir)
+    scores, size, is_own = scoring.score(run, agent, data_dir)
     examples = f"{size:,} {summary.describe_test_images(config)}"
     if not is_own:
         examples = f"all {size:,} examples in {data_dir}, assuming that none was used in training"
@@ -44,7 +45,7 @@ def score(run: LoadedTask, agent: int | None, data_dir: str | None) -> tuple[str
     ), is_own
 
 
-def read_inputs(run: LoadedTask, path: Path) -> PyTree:
+def read_inputs(run: LoadedRun, path: Path) -> PyTree:
     """Reads an npz file that has an array for each leaf of the task's inputs."""
     stored = task_file.read(RunDirectory(run.directory))
     if stored is None or stored.inputs is None:
@@ -99,7 +100,7 @@ def _as_input(name: str, array: np.ndarray, like: Any) -> np.ndarray:
     return converted
 
 
-def named_outputs(run: LoadedTask, outputs: PyTree, rows: int) -> dict[str, Any]:
+def named_outputs(run: LoadedRun, outputs: PyTree, rows: int) -> dict[str, Any]:
     """Returns the outputs by name. Those of a classifier are its classes, probabilities and logits."""
     if run.task.loss_fn is None:
         logits = (outputs[1] if isinstance(outputs, tuple | list) else outputs).astype(np.float32)
@@ -110,7 +111,7 @@ def named_outputs(run: LoadedTask, outputs: PyTree, rows: int) -> dict[str, Any]
     return {name: x for name, x in named.items() if x.shape[:1] == (rows,)}
 
 
-def predict(run: LoadedTask, inputs: PyTree, agent: int | None) -> Arrays:
+def predict(run: LoadedRun, inputs: PyTree, agent: int | None) -> Arrays:
     """Returns the `named_outputs` for any number of examples."""
     count, size = len(jax.tree.leaves(inputs)[0]), run.task.eval_batch_size
     pieces = []
@@ -144,7 +145,7 @@ def write_predictions(outputs: Arrays, identifiers: dict[str, Any], path: Path |
     csv_files.write_columns(path, columns)
 
 
-def scaling_note(run: LoadedTask) -> str | None:
+def scaling_note(run: LoadedRun) -> str | None:
     """Returns a reminder if the task computes statistics, with which it probably scales its inputs."""
     if not _sums(run) or run.task.preprocess is not None:
         return None
@@ -154,12 +155,7 @@ def scaling_note(run: LoadedTask) -> str | None:
     )
 
 
-def to_arrays(variables: PyTree) -> Arrays:
-    """Returns the arrays of an export, by their paths."""
-    return by_name(trees.to_plain(variables), "")
-
-
-def describe(run: LoadedTask, arrays: Arrays) -> dict[str, Any]:
+def describe(run: LoadedRun, arrays: Arrays) -> dict[str, Any]:
     """Returns the entries of an export's JSON file that describe the model."""
     stored = task_file.read(RunDirectory(run.directory))
     inputs = by_name(stored.inputs, "inputs") if stored and stored.inputs is not None else {}
@@ -175,7 +171,7 @@ def describe(run: LoadedTask, arrays: Arrays) -> dict[str, Any]:
     }
 
 
-def how_to_predict(run: LoadedTask, path: Path) -> str:
+def how_to_predict(run: LoadedRun, path: Path) -> str:
     """Returns a sentence and Python code that use the `variables` of one exported model."""
     if run.table is not None:
         return "To predict from raw rows without this package, export with --format=onnx."
@@ -198,7 +194,7 @@ def how_to_predict(run: LoadedTask, path: Path) -> str:
     )
 
 
-def _sums(run: LoadedTask) -> list[Any]:
+def _sums(run: LoadedRun) -> list[Any]:
     stored = task_file.read(RunDirectory(run.directory))
     return list(stored.sums) if stored else []
 

@@ -13,15 +13,13 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import Batch
-from ccl_jax.data import augment
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.models.finetuning import FineTuned
 from ccl_jax.network import Network
-from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs import api, preparation
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run
 from experiments import flops
 
@@ -65,13 +63,13 @@ def noise(model: str, samples: int, classes: int = CLASSES) -> Dataset:
 def prepare(config: Config, plan: Plan | None = None, classes: int = CLASSES) -> Run:
     """A run on noise in place of its data, of which there is enough for one step."""
     dataset = noise(config.model, config.agents * config.batch_size, classes)
-    return preparation.prepare(config, dataset, plan)
+    return api.prepare(config, dataset, plan)
 
 
 def lower(run: Run, *arguments: Any) -> jax.stages.Lowered:
-    """The step of a run, ready to be compiled for a state, a batch and what else it takes."""
-    with trainer.precision(run.config):
-        return jax.jit(ImageFitter(run).make_step(), donate_argnums=0).lower(*arguments)
+    """The step of a run, ready to be compiled for a state, a batch and the frozen arrays."""
+    with preparation.precision(run.config):
+        return jax.jit(Fitter(run).make_step(), donate_argnums=0).lower(*arguments)
 
 
 class Program:
@@ -84,18 +82,17 @@ class Program:
 
     def __init__(self, prepared: Run, apart: float = 0.01) -> None:
         self.prepared = prepared
-        plan, (model, data) = prepared.plan, prepared.seen
+        plan, learner = prepared.plan, prepared.problem.learner
         shape = (prepared.config.agents, prepared.config.batch_size)
-        assert isinstance(data, Dataset)
-        images = augment.normalize(jnp.asarray(data.train_images), data.mean, data.std, data.scale)
-        labels = jnp.asarray(data.train_labels).reshape(shape)
+        assert learner.train.arrays is not None and learner.prepare is not None
+        stored, labels = map(jnp.asarray, learner.train.arrays)
+        images, labels = learner.prepare(stored, None), labels.reshape(shape)
         self.batch = Batch(images.reshape(*shape, *images.shape[1:]), labels, jnp.ones(shape, bool))
         rng = np.random.default_rng(1)
         move = lambda x: x + np.float32(apart) * rng.standard_normal(x.shape, np.float32)
-        state = ImageFitter(prepared).first_state()
+        state = Fitter(prepared).first_state()
         self._state = plan.put(state._replace(params=jax.tree.map(move, state.params)))
-        frozen = (jax.device_put(model.frozen),) if isinstance(model, FineTuned) else ()
-        self._given = (plan.put(self.batch), *frozen)
+        self._given = (plan.put(self.batch), learner.frozen)
         began = time.perf_counter()
         lowered = lower(prepared, self._state, *self._given)
         traced = time.perf_counter()
@@ -128,7 +125,7 @@ class Program:
 
     def restart(self) -> None:
         """Returns to the state before the run's first step, in which all models are equal."""
-        self._state = self.prepared.plan.put(ImageFitter(self.prepared).first_state())
+        self._state = self.prepared.plan.put(Fitter(self.prepared).first_state())
         jax.block_until_ready(self._state)
 
     def parameters(self) -> dict:

@@ -18,7 +18,7 @@ import optax
 
 import ccl_jax
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.training import programs
 
 PyTree = Any
@@ -53,7 +53,7 @@ def prepare_run(steps: int, devices: int, workdir: str) -> ccl_jax.Run:
 
 def trainer_loop(run: ccl_jax.Run) -> Epoch:
     """The trainer's compiled steps, without its metrics, evaluation and checkpoints."""
-    fitter = ImageFitter(run)
+    fitter = Fitter(run)
     feed, size = fitter.feed, fitter.chunk_steps()
     state, constants = run.plan.put(fitter.first_state()), run.plan.replicate(feed.constants)
     lengths = {len(items) for items in programs.in_chunks(feed.epoch(1), size)}

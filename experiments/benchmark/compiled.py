@@ -14,12 +14,12 @@ import jax
 import jax.numpy as jnp
 from absl import flags
 
-from ccl_jax import Batch, lowering, training
+from ccl_jax import Batch, lowering
 from ccl_jax._core import ranges
 from ccl_jax._core.settings import METHOD, NETWORK
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import Run, building
+from ccl_jax.runs.preparation import Run
 from experiments import cli
 from experiments._support import workload
 from experiments._support.workload import CCL
@@ -48,23 +48,23 @@ def with_method(config: Config, values: flags.FlagValues) -> Config:
 
 def lower(run: Run) -> jax.stages.Lowered:
     """The step of a run whose plan is among chips, ready to be compiled."""
-    shape = (run.config.agents, run.config.batch_size)
+    learner, shape = run.problem.learner, (run.config.agents, run.config.batch_size)
     batch = Batch(
-        jax.ShapeDtypeStruct((*shape, *run.dataset.image_shape), jnp.float32),
+        jax.ShapeDtypeStruct((*shape, *learner.inputs.shape[1:]), learner.inputs.dtype),
         jax.ShapeDtypeStruct(shape, jnp.int32),
         jax.ShapeDtypeStruct(shape, bool),
     )
     with lowering.compiled_for(run.plan.platform):
-        parts = (run.seen.model, run.algorithm, run.network, run.objective, run.dataset.image_shape)
-        state = training.initial_state.state_shapes(*parts, run.config.gossip_batch_stats)
-        return workload.lower(run, *run.plan.expected((state, batch)))
+        state = run.parts.state_shapes(learner.shapes, learner.inputs)
+        frozen = jax.eval_shape(lambda: learner.frozen)
+        return workload.lower(run, *run.plan.expected((state, batch)), frozen)
 
 
 def _fit_into(run: Run, gigabytes: float | None) -> Run:
     """Returns the run with the `agents_at_once` that training would choose for this much memory."""
     if gigabytes is None or run.config.agents_at_once is not None:
         return run
-    chosen = building.step_memory(run).agents_at_once(1e9 * gigabytes)
+    chosen = run.step_memory().agents_at_once(1e9 * gigabytes)
     return dataclasses.replace(run, config=run.config.replace(agents_at_once=chosen))
 
 

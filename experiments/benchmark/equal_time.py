@@ -18,7 +18,7 @@ from pathlib import Path
 
 import numpy as np
 
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api
 from ccl_jax.runs.config import Config
 from experiments._support import workload
 from experiments.study import catalogue
@@ -88,7 +88,7 @@ def _terms(step: Config) -> list[tuple[float, Config]]:
 def _program(config: Config) -> workload.Program:
     dataset = workload.noise(config.model, config.agents * config.batch_size)
     small = {x: getattr(dataset, x)[:, :16, :16] for x in ("train_images", "test_images")}
-    run = preparation.prepare(config, dataclasses.replace(dataset, **small))
+    run = api.prepare(config, dataclasses.replace(dataset, **small))
     return workload.Program(run, apart=0)
 
 

@@ -23,8 +23,8 @@ import numpy as np
 import pandas as pd
 from sklearn import compose, ensemble, impute, linear_model, metrics, pipeline, preprocessing
 
+from ccl_jax.runs import api
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import sources
 from experiments import cli, train
 
 
@@ -116,7 +116,7 @@ def measure(name: str, split: int, folder: Path) -> dict[str, Any]:
 
     # The split does not depend on the label, so a run that predicts the row numbers reveals it.
     rows.assign(position=rows.index).to_csv(folder / "table.csv", index=False)
-    numbered = sources.read_task(Config(**given).replace(label_column="position")).train
+    numbered = api.read(Config(**given).replace(label_column="position")).train
     training = np.isin(rows.index, numbered.take(np.arange(numbered.size))[1])
     linear, boosting = baselines(rows, table, training, name in REGRESSION)
     record = {"table": name, "split": split, "rows": len(rows), "cpu_seconds": seconds}

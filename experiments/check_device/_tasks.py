@@ -9,9 +9,9 @@ import jax
 import numpy as np
 
 from ccl_jax import lowering
-from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs import api
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import provenance
 from experiments import presets
 from experiments._support import machine, traces, trajectories, workload
@@ -64,8 +64,8 @@ def replay(recording: str) -> dict[str, Any]:
 
 def train(config: Config) -> Trained:
     """Trains or resumes a run."""
-    start = ImageFitter(preparation.prepare(config)).first_state().params
-    result = trainer.train(config)
+    start = Fitter(api.prepare(config)).first_state().params
+    result = api.train(config)
     update = _as_vector(result.params) - _as_vector(start)
     return Trained(update, result.history[-1]["local_loss_mean"], result.history[0])
 

@@ -16,7 +16,7 @@ from matplotlib.patches import FancyBboxPatch
 
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.plots import COLORS
-from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs import api
 from experiments._support import commands
 from experiments._support.commands import FlagValues
 from experiments.digits import DEFAULTS
@@ -47,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def some_images(number: int) -> list[np.ndarray]:
     """For each agent `[number, 8, 8]` of the digits that it trains on, classes in their true shares."""
-    data = run_data.load(DEFAULTS)
+    data = api.divide(DEFAULTS)
     assert isinstance(data.dataset, Dataset)
     labels, images = data.dataset.train_labels, data.dataset.train_images[..., 0]
     by_class = [own[np.argsort(labels[own])] for own in data.partition.indices]

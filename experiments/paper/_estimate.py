@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api, preparation
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run
 from ccl_jax.training import programs
 from experiments import flops
@@ -67,7 +67,7 @@ def seconds(jobs: Sequence[Job]) -> float:
 
 def _prepare(config: Config, directory: str) -> Run:
     config = config.replace(workdir=directory, quiet=True)
-    return preparation.prepare(config, inputs.dataset(config))
+    return api.prepare(config, inputs.dataset(config))
 
 
 def _forward_flops(run: Run) -> float:
@@ -82,17 +82,16 @@ def _step_flops(run: Run) -> float:
 
 def _run_flops(run: Run) -> float:
     """Counts the operations of all training steps and evaluations."""
-    config, dataset = run.config, run.dataset
-    options = ImageFitter(run).options
-    evaluations = sum(map(options.evaluates, range(1, config.epochs + 1)))
+    options = Fitter(run).options
+    evaluations = sum(map(options.evaluates, range(1, run.config.epochs + 1)))
     evaluations += options.evaluate_gossiped is not None
-    images = evaluations * (config.agents + 1) * len(dataset.test_labels)
+    images = evaluations * run.examples_per_evaluation
     return run.steps * _step_flops(run) + images * _forward_flops(run)
 
 
 def _measure(run: Run) -> Speed:
     """Compiles the step as the trainer does, and times it on the run's own batches."""
-    fitter = ImageFitter(run)
+    fitter = Fitter(run)
     feed, plan = fitter.feed, run.plan
     length = min(fitter.chunk_steps(), feed.steps)
     with preparation.precision(run.config):

@@ -17,8 +17,9 @@ import numpy as np
 
 import ccl_jax
 from ccl_jax import privacy
-from ccl_jax.runs import preparation, trainer
-from ccl_jax.runs.preparation import feeding
+from ccl_jax.runs import api
+from ccl_jax.runs.fitting import Fitter
+from ccl_jax.runs.preparation import Run, feeding
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites import tasks as site_tasks
@@ -100,7 +101,7 @@ def _of_table(settings: Settings) -> Measure:
 
     @functools.lru_cache(maxsize=len(_TUNING_SEEDS))
     def trainer_of(config: ccl_jax.Config) -> Callable[[float, int], dict[str, float]]:
-        return _table_trainer(trainer.TaskFitter(preparation.build(config, dataset)))
+        return _table_trainer(api.build(config, dataset))
 
     def measure(changes: Settings, factor: float, seed: int, validates: bool) -> dict[str, float]:
         changed = config.replace(**changes or vars(privacy.PrivacySettings()))
@@ -111,22 +112,22 @@ def _of_table(settings: Settings) -> Measure:
     return measure
 
 
-def _table_trainer(fitter: trainer.TaskFitter) -> Callable[[float, int], dict[str, float]]:
+def _table_trainer(run: Run) -> Callable[[float, int], dict[str, float]]:
     """Returns a function of the rate's factor and the seed. All calls share one compiled step."""
-    run, start = fitter.run, fitter.first_state()
+    start = Fitter(run).first_state()
 
     @jax.jit
     def step(state: Any, batch: Any, factor: float) -> Any:
-        parts = dataclasses.replace(fitter.parts, schedule=lambda t: factor * run.schedule(t))
-        return parts.step(state, batch)[0]
+        parts = dataclasses.replace(run.parts, schedule=lambda t: factor * run.schedule(t))
+        return parts.step_of_run(state, batch)[0]
 
     def train(factor: float, seed: int) -> dict[str, float]:
-        feed = feeding.make_feed(run.data, run.config.replace(seed=seed), fitter.agents_here)
+        feed = feeding.make_feed(dataclasses.replace(run, config=run.config.replace(seed=seed)))
         state = start
         for epoch in range(1, run.config.epochs + 1):
             for item in feed.epoch(epoch):
                 state = step(state, feed.fetch(feed.constants, item), factor)
-        scores = fitter.task.evaluator(jax.device_get((state.params, state.model_state)))
+        scores = run.evaluation((state.params, state.model_state))
         return {"AUC": scores["consensus_auc"], "accuracy": scores["consensus_accuracy"]}
 
     return train

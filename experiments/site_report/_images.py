@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.sparse import coo_array, csgraph
 
-from ccl_jax.data import grouped_splits
+from ccl_jax.data import splits
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.sites.images import site_images
 from ccl_jax.sites.images.description import Sites
@@ -74,7 +74,7 @@ class Images:
         folds = np.full(len(train_sites), NEVER_TESTED)
         if cross_validate:
             strata = train_sites * dataset.num_classes + dataset.train_labels
-            folds = 1 + grouped_splits.assign_folds(strata, clusters[: len(strata)], FOLDS - 1)
+            folds = 1 + splits.folds(strata, clusters[: len(strata)], FOLDS - 1)
         # A private run keeps the test images that are connected to training images. They are not
         # tested in fold 0, but the final model needs them, or its data would depend on other images.
         fold_of_cluster = np.zeros(clusters.max() + 1, int)
@@ -96,9 +96,7 @@ class Images:
         if draw == 0:
             return self
         strata = self.sites * len(self.class_names) + self.labels
-        return dataclasses.replace(
-            self, folds=grouped_splits.assign_folds(strata, self.clusters, FOLDS, draw)
-        )
+        return dataclasses.replace(self, folds=splits.folds(strata, self.clusters, FOLDS, draw))
 
     @property
     def has_copies_across_groups(self) -> bool:

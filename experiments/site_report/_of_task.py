@@ -4,6 +4,7 @@ import csv
 import dataclasses
 import math
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -11,9 +12,8 @@ import numpy as np
 
 from ccl_jax import privacy
 from ccl_jax.devices import hosts
-from ccl_jax.runs import alone, preparation, trainer
+from ccl_jax.runs import alone, api, preparation, trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.loading import load_run, split_variables
 from ccl_jax.runs.reporting import comparison, console
 from ccl_jax.runs.reporting.comparison import Comparison, Measured
 from ccl_jax.runs.reporting.statistics import CANNOT_TELL
@@ -22,6 +22,7 @@ from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites import tasks as site_tasks
 from ccl_jax.training.divergence import Diverged
+from ccl_jax.training.scorer import Variables
 from experiments._support import commands, saved_flags, site_task
 from experiments.site_report import _text, noise
 from experiments.site_report._results import ALL_SITES
@@ -56,7 +57,7 @@ def report(settings: dict[str, Any]) -> None:
     }
     text = "\n\n".join([*(_table(where, rows[where]) for where in rows), _method(run, rows)])
     files = "report.txt, sites.csv"
-    if guarantee := load_run(run.directory.path).privacy:
+    if guarantee := api.load_run(run.directory.path).privacy:
         statement = guarantee.statement.replace("The model is", "The model trained together is")
         text += f"\n\n{_text.paragraph(statement)}"
         if by_noise:
@@ -80,9 +81,8 @@ def _prepare(config: Config, given: Mapping[str, Any], workdir: RunDirectory) ->
     together = workdir.path / "together"
     resume = config.resume and (together / "config.json").exists()
     chosen = chosen.replace(workdir=str(together), resume=resume, quiet=True, figures=False)
-    run = preparation.build(chosen.replace(devices=1, eval_every=chosen.epochs), dataset)
-    assert run.task is not None
-    test = run.task.dataset.test
+    run = api.build(chosen.replace(devices=1, eval_every=chosen.epochs), dataset)
+    test = run.problem.test
     if test.clients is None or len(set(test.by_client()) & set(dataset.train.by_client())) < 2:
         raise ValueError(
             f"The report needs test examples of at least two sites of the task {config.task}. Add "
@@ -95,11 +95,10 @@ def _measure(
     run: preparation.Run, workdir: RunDirectory, is_quiet: bool
 ) -> dict[str, dict[str, Pair]]:
     """Trains each site alone. Returns the scores by a key of `_WHERE`, and by site."""
-    assert run.task is not None
-    dataset, name = run.task.dataset, run.task.definition.metrics[0].name
+    dataset, name = run.dataset, run.config.metrics()[0].name
     tested, trained = dataset.test.by_client(), dataset.train.by_client()
-    tests = comparison.TestSets(run.task, list(tested.values()))
-    together = split_variables(run.task.definition, load_run(run.directory.path).consensus)
+    tests = comparison.TestSets(run, list(tested.values()))
+    together = _consensus_model(run.directory.path)
     pairs: dict[str, dict[str, Pair]] = {where: {} for where in _WHERE}
     for index, client in enumerate(tested):
         if client not in trained:
@@ -123,26 +122,28 @@ def _measure(
 
 def _compare_noise(run: preparation.Run, workdir: RunDirectory) -> dict[str, Comparison]:
     """Trains without privacy and with each kind of noise, on the same preprocessed examples."""
-    assert run.task is not None
     kinds = noise.kinds_of(run.config)
     if not kinds or privacy.most_agents(run.data.groups_by_agent) > 1:
         return {}
-    dataset: Any = run.task.dataset
-    definition = run.task.definition
-    tests = comparison.TestSets(run.task, [np.arange(dataset.test.size)])
+    dataset, metric = run.dataset, run.config.metrics()[0]
+    tests = comparison.TestSets(run, [np.arange(dataset.test.size)])
 
     def measure(name: str, settings: Mapping[str, Any]) -> Measured:
         folder = run.directory.path
         if not noise.is_chosen(run.config, settings):
             folder = workdir.path / "noise" / name.replace(" ", "-")
             place = {"workdir": str(folder), "resume": (folder / "config.json").exists()}
-            trainer.execute(preparation.build(run.config.replace(**settings, **place), dataset))
-        model = split_variables(definition, load_run(folder).consensus)
-        return tests.measure(model, [[0]])[0][definition.metrics[0].name]
+            trainer.execute(api.build(run.config.replace(**settings, **place), dataset))
+        return tests.measure(_consensus_model(folder), [[0]])[0][metric.name]
 
     plain = measure("without privacy", vars(privacy.PrivacySettings()))
-    metric = run.config.metrics()[0]
     return {name: comparison.compare(metric, plain, measure(name, x)) for name, x in kinds.items()}
+
+
+def _consensus_model(folder: Path) -> Variables:
+    """Returns the trained variables of a stored run's consensus model."""
+    loaded = api.load_run(folder)
+    return loaded.predictor.trained(loaded.predictor.split(loaded.consensus))
 
 
 def _mean(by_site: Mapping[str, Pair], where: str) -> Pair:
@@ -172,8 +173,7 @@ def _table(where: str, by_site: Mapping[str, Comparison]) -> str:
 
 
 def _method(run: preparation.Run, rows: Mapping[str, Mapping[str, Comparison]]) -> str:
-    assert run.task is not None
-    config, dataset = run.config, run.task.dataset
+    config, dataset = run.config, run.dataset
     sentences = [
         f"Together: the consensus model of {config.label}. Alone: the same task and preprocessing, "
         f"without privacy noise. Test examples: {dataset.test.size:,}, held out from training. "

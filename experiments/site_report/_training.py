@@ -17,14 +17,14 @@ from ccl_jax._core.randomness import seed_of
 from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
-from ccl_jax.runs import preparation
+from ccl_jax.runs import personal, preparation
+from ccl_jax.runs.adapters.images import ImageProblem, describe
+from ccl_jax.runs.adapters.images.predictor import make_apply
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.image_fitter import ImageFitter
-from ccl_jax.runs.personal.images import ImageAdapter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import Run, run_data
 from ccl_jax.sites.images import description, site_runs
-from ccl_jax.training import TrainState, evaluated_weights, evaluation
+from ccl_jax.training import TrainState, evaluated_weights
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.secure_sums import FEWEST_SITES
 from experiments.site_report import noise
@@ -60,7 +60,7 @@ class SubsetTrainer:
 
     def __init__(self, run: Run, images: Images, given: Collection[str]) -> None:
         self._run, self._images, self._given = run, images, given
-        assert isinstance(run.dataset, Dataset)
+        assert isinstance(run.problem, ImageProblem) and isinstance(run.dataset, Dataset)
         assert run.dataset.train_origins and run.dataset.test_origins
         # A dataset needs a test image, but the runs here are evaluated by `predict`. Without its
         # origin, it is not reported as a duplicate of itself among the training images.
@@ -74,10 +74,11 @@ class SubsetTrainer:
                 [run.dataset.train_origins, run.dataset.test_origins]
             ),
         )
-        self._seen = backbones.see(run.config, run.model, self._dataset)
+        self._problem = run.problem.with_images(self._dataset)
+        self._seen = self._problem.seen
         assert isinstance(self._seen.dataset, Dataset)
         self._features: Dataset = self._seen.dataset
-        self._adapter = ImageAdapter(run, self._seen)
+        self._apply = make_apply(self._seen.model, DatasetInfo.of(self._features))
         self._programs: dict[Hashable, _Program] = {}
 
     def share_features(self, run: Run) -> Run:
@@ -88,7 +89,8 @@ class SubsetTrainer:
             test_images=self._inputs(np.flatnonzero(is_test)),
             test_labels=self._images.labels[is_test],
         )
-        return run.with_seen(self._seen._replace(dataset=dataset))
+        problem = self._problem.with_images(run.dataset, self._seen._replace(dataset=dataset))
+        return dataclasses.replace(run, problem=problem)
 
     @property
     def is_private(self) -> bool:
@@ -103,7 +105,7 @@ class SubsetTrainer:
     @property
     def frozen_features(self) -> np.ndarray | None:
         """`[n, F]` the inputs of a linear classifier; None if more than the classifier is trained."""
-        if self._run.config.train != finetuning.HEAD or self._features is self._dataset:
+        if self._run.config.train != finetuning.HEAD or self._features is self._problem.dataset:
             return None
         inputs = self._inputs(np.arange(len(self._images.labels)))
         return inputs.reshape(len(inputs), -1)
@@ -137,11 +139,9 @@ class SubsetTrainer:
             isinstance(run.model, finetuning.FineTuned) and config.train != finetuning.HEAD
         )
         state = (
-            ImageFitter(run).first_state()
-            if fitted_start or config.dp_centring
-            else program.first_state
+            Fitter(run).first_state() if fitted_start or config.dp_centring else program.first_state
         )
-        feed = ImageFitter(run).feed
+        feed = Fitter(run).feed
         items = (item for epoch in range(1, config.epochs + 1) for item in feed.epoch(epoch))
         for item, lr in zip(items, _learning_rates(run), strict=True):
             state = program.step(state, feed.constants, item, lr, run.objective.class_weights)
@@ -155,22 +155,24 @@ class SubsetTrainer:
         self, together: Variables, shards: Sequence[np.ndarray], seed: int
     ) -> Variables:
         """Adapts each site's model to its shard, as --personalize does."""
-        params = []
+        run, params = dataclasses.replace(self._run, problem=self._problem), []
         for site, shard in enumerate(shards):
             own = jax.tree.map(lambda leaf, site=site: leaf[site], together)
-            params.append(self._adapter(own, shard, seed_of(seed, site)).params)
+            variables = self._problem.predictor.split(own)
+            examples = self._problem.learner.train.select(shard)
+            adapted = personal.adapt(run, variables, examples, shard, seed_of(seed, site))
+            params.append(adapted.params)
         return together | {"params": jax.tree.map(lambda *leaves: np.stack(leaves), *params)}
 
     def predict(self, variables: Variables, indices: np.ndarray) -> np.ndarray:
         """Returns `[agents, len(indices)]`, the class that each model predicts for each image."""
-        model, features = self._seen
         # Few distinct lengths mean few compilations.
         padded = np.resize(indices, _next_power_of_two(len(indices)))
-        inputs, info = jnp.asarray(self._inputs(padded)), DatasetInfo.of(features)
+        inputs = jnp.asarray(self._inputs(padded))
         predictions = []
         for agent in range(len(jax.tree.leaves(variables)[0])):
             own = jax.tree.map(lambda leaf, agent=agent: leaf[agent], variables)
-            _, logits = evaluation.features_and_logits(model, info, own, inputs)
+            _, logits = self._apply(own, inputs)
             predictions.append(np.asarray(logits).argmax(axis=-1)[: len(indices)])
         return np.stack(predictions)
 
@@ -209,15 +211,17 @@ class SubsetTrainer:
         batch_size, _ = description.choose_batch_size(config, partition, sites)
         config = config.replace(batch_size=batch_size)
         nowhere = np.zeros(len(self._images.labels), int)
-        report = run_data.describe(partition, self._dataset, nowhere, nowhere)
+        report = describe(partition, self._dataset, nowhere, nowhere)
         data = dataclasses.replace(
             self._run.data,
             dataset=self._dataset,
+            size=len(self._images.labels),
             partition=partition,
             report=report,
             batch_size=batch_size,
             groups=self._images.groups,
             sites=sites,
+            patients=None,
         )
         if "epochs" not in self._given:
             config = config.replace(epochs=site_runs.default_epochs(config, data))
@@ -229,7 +233,7 @@ class SubsetTrainer:
             preparation.make_topology(config)
         except ValueError:  # Some graphs exist only for certain numbers of agents.
             config = config.replace(topology="ring")
-        return preparation.rebuild(self._run, config, data).with_seen(self._seen)
+        return preparation.rebuild(self._run, config, self._problem, data)
 
     def _program(self, run: Run) -> _Program:
         config = run.config
@@ -237,7 +241,7 @@ class SubsetTrainer:
         if _has_schedules(config):
             key += (run.steps, config.epochs)
         if key not in self._programs:
-            self._programs[key] = _Program(_make_step(run), ImageFitter(run).first_state())
+            self._programs[key] = _Program(_make_step(run), Fitter(run).first_state())
         return self._programs[key]
 
 
@@ -262,15 +266,15 @@ def _next_power_of_two(number: int) -> int:
 
 def _make_step(run: Run) -> Callable[..., TrainState]:
     """The trainer's step, with the learning rate and the class weights as arguments."""
-    feed = ImageFitter(run).feed
+    feed = Fitter(run).feed
 
     @jax.jit
     def step(
         state: TrainState, constants: Any, item: Any, lr: jax.Array, weights: tuple[float, ...]
     ) -> TrainState:
         objective = dataclasses.replace(run.objective, class_weights=weights)
-        changed = dataclasses.replace(run, objective=objective, schedule=lambda _: lr)
-        data_step = ImageFitter(changed.with_seen(run.seen), feed).make_data_step()
+        changed = run.with_procedure(objective=objective, schedule=lambda _: lr)
+        data_step = Fitter(changed, feed).make_data_step()
         return data_step(state, constants, item)[0]
 
     return step

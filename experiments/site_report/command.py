@@ -35,9 +35,9 @@ from ccl_jax.data.sets import folders
 from ccl_jax.devices import hosts
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs.api import load_run
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.reporting.counting import counting

@@ -16,10 +16,11 @@ from flax import traverse_util
 from ccl_jax._core import launcher
 from ccl_jax._core.settings import as_given
 from ccl_jax.privacy import Guarantee
-from ccl_jax.runs.loading import LoadedRun, load_run
+from ccl_jax.runs.api import load_run
+from ccl_jax.runs.loaded_run import LoadedRun
 from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.training import evaluation
+from ccl_jax.training.library.functions import consensus
 
 FOLD_0_RUN = "together"
 """The run directory, below that of the report, of the sites' joint training in fold 0."""
@@ -80,7 +81,7 @@ def load(report: Path, name: str) -> LoadedRun:
             row=None,
             privacy=guarantee(report, name),
             agents=agents,
-            consensus=evaluation.consensus(agents),
+            consensus=consensus(agents),
             is_personal=name == PERSONAL,
         )
 

@@ -4,8 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ccl_jax import tasks
-from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import task_data
+from ccl_jax.runs.config import BY_CLIENT, Config
 from ccl_jax.runs.reporting import statistics
 from experiments.study import inputs, scores
 from experiments.study._quantities import Quantity
@@ -43,9 +42,9 @@ def check(study: Study) -> None:
 
 def _has_own_tests(config: Config, dataset: tasks.TaskDataset) -> bool:
     """Whether some test examples belong to the client of an agent."""
-    if config.partition not in task_data.BY_CLIENT:
+    if config.partition not in BY_CLIENT:
         return False
-    selected = task_data.select(config, dataset)
+    selected = dataset.select(config.split_rules())
     return bool(selected.train.by_client().keys() & selected.test.by_client().keys())
 
 

@@ -160,7 +160,7 @@ def _make(job: Job, results: Path, keys: Sequence[str], keep_models: bool) -> Re
                 return None
             records.set_aside_unverified(job.config, results)
             records.set_aside_incomplete(job.config, results, keys)
-            return records.run(job.config, results, keys, keep_models and not job.candidate)
+            return records.run(job.config, results, keep_models and not job.candidate)
     except Stopped:
         raise
     except Exception as error:

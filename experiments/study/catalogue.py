@@ -14,7 +14,7 @@ from typing import Any
 from ccl_jax._core import limits, ranges, settings
 from ccl_jax._core.names import check_distinct, look_up, look_up_own
 from ccl_jax.network.settings import SPEED_SETTINGS
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api
 from ccl_jax.runs.config import Config
 from experiments import extensions
 from experiments._support.resolver import Layer, resolve
@@ -336,7 +336,7 @@ def check(study: Study) -> None:
     _check_inherited_rates(study)
     for job in _any_jobs(study):
         try:
-            preparation.check_settings(job.config)
+            api.check_settings(job.config)
         except ValueError as error:
             said = extensions.blame(error) or error
             raise ValueError(f"study {study.name}: {job}: {said}") from error

@@ -22,10 +22,11 @@ from ccl_jax.data import fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
 from ccl_jax.models import pretrained
 from ccl_jax.network import Speeds, link_file
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api, preparation
+from ccl_jax.runs.adapters.images import sources
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.preparation import own_code, sources, stored_data
+from ccl_jax.runs.preparation import own_code, provenance
 from experiments._support import package_code, user_code
 from experiments.study import plan, run_identity
 
@@ -38,7 +39,7 @@ DATA = "data "
 # These settings select the images, labels and sites that are read from the same files.
 _READING = ("image_size", "domain", "skip", "labels", "label_column", "group_column", "site_column")
 
-_first_set = functools.lru_cache(maxsize=2)(sources.first_set)
+_read = functools.lru_cache(maxsize=2)(api.read)
 _parts_by_dataset: weakref.WeakKeyDictionary[sources.AnyDataset, Parts] = (
     weakref.WeakKeyDictionary()
 )
@@ -54,19 +55,19 @@ class Change(NamedTuple):
         return f"{self.part} of {self.name}"
 
 
-def dataset(config: Config) -> sources.AnyDataset:
+def dataset(config: Config) -> Any:
     """Returns the dataset of a run, which is read once for many runs."""
     names = ["dataset", "task", "data_dir", "verify_checksums", "download", "mirror", *_READING]
     # These select the sites of a folder, the default image size and the normalisation.
     names += ["partition", "model", "dp_epsilon"]
     if config.task is not None:
         names += ["class_names", "regression", "schema", *tasks.TEXT_SETTINGS]
-    return _first_set(Config(**{name: getattr(config, name) for name in names}))
+    return _read(Config(**{name: getattr(config, name) for name in names}))
 
 
 def forget_datasets() -> None:
     """Clears the cache of `dataset`, so that changed files are noticed."""
-    _first_set.cache_clear()
+    _read.cache_clear()
 
 
 def of(config: Config) -> Inputs:
@@ -204,7 +205,7 @@ def _of_datasets(sets: list[sources.AnyDataset]) -> Parts:
     for each in sets:
         if isinstance(each, Dataset):
             images.append(
-                [each.image_shape, stored_data.digest([each.train_images, each.test_images])]
+                [each.image_shape, provenance.digest([each.train_images, each.test_images])]
             )
         else:
             images.append([_of_stream(each.train), _of_stream(each.test)])

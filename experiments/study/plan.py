@@ -10,7 +10,7 @@ from typing import Any
 from ccl_jax import losses, tasks
 from ccl_jax._core.settings import AUTO, literal
 from ccl_jax.models import finetuning, pretrained
-from ccl_jax.runs import preparation
+from ccl_jax.runs import adapters, preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.training import metrics
 from experiments import presets
@@ -353,7 +353,7 @@ class Study:
             changed |= {"track_project": f"{self.name}-{self.label}", "track_group": method}
         config = self.defaults.replace(**changed)
         if config.task is not None and preparation.needs_fine_tuning_rate(config):
-            return config.replace(lr=preparation.fine_tuning_rate(config))
+            return config.replace(lr=adapters.of(config).fine_tuning_rate(config))
         return config
 
     def tuning_cell(self, cell: Cell, method: str = "") -> Cell:

@@ -11,7 +11,8 @@
     clients    of a task: each client's agent, number of test examples, and metrics on these
     sampled_agents  of a task: the number of agents that the local values cover, unless these are all
     independent_test_examples  the number of test examples, or of their groups; not in earlier records
-    on_test_parts  the pseudo-values of the metrics that are not percentages, see `jackknife`
+    on_test_parts  the pseudo-values of the metrics that are not percentages, see `jackknife`; earlier
+               records on images have them only if their study reported such a metric
     status     "done", or "diverged" with `step` and `reason`
     summary    numbers at the end, or those of the last epoch before divergence; null if undefined
     rows       name -> list over the evaluated epochs; a run with speeds also has `modelled_seconds` and
@@ -54,11 +55,12 @@ from boltons.fileutils import atomic_save
 from ccl_jax import algorithms
 from ccl_jax._core import limits
 from ccl_jax.data.dataset import DatasetInfo
-from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs import api, trainer
+from ccl_jax.runs.adapters.tasks import TaskProblem
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.runs.preparation import own_code
-from ccl_jax.runs.preparation.task_model import PreparedTask
+from ccl_jax.runs.problem import Problem
 from ccl_jax.runs.reporting.statistics import TEST_SIZE
 from ccl_jax.runs.storage import formats, permissions, task_file
 from ccl_jax.runs.storage.directory import RunDirectory, plain
@@ -67,7 +69,7 @@ from ccl_jax.training.loop import Diverged
 from ccl_jax.training.metrics import Metric, of_key
 from experiments import flops
 from experiments._support import machine, package_code
-from experiments.study import _image_parts, claims, inputs, plan, run_identity
+from experiments.study import claims, inputs, plan, run_identity
 
 Record = dict[str, Any]
 
@@ -86,12 +88,10 @@ _runs_done = 0
 _parsed: dict[Path, tuple[bytes, list[Record]]] = {}
 
 
-def run(
-    config: Config, results: Path, keys: Sequence[str] = (), keep_models: bool = False
-) -> Record:
+def run(config: Config, results: Path, keep_models: bool = False) -> Record:
     """Runs some settings, or goes on with them, or reads what they gave before.
 
-    A run that diverges has a record like any other. `keys` are the metrics that the study reports.
+    A run that diverges has a record like any other.
     """
     global _runs_done
     identity = run_identity.identity(config)
@@ -107,15 +107,13 @@ def run(
         resume=(directory.path / "config.json").exists(),
         figures=False,
     )
-    prepared = preparation.prepare(own, inputs.dataset(config))
+    prepared = api.prepare(own, inputs.dataset(config))
     permissions.protect(directory.path)
     directory.write_json(_INPUTS, checksums)
     claims.keep_alive()
     with contextlib.suppress(Diverged):
         trainer.execute(prepared)
-    record = of(directory, config, prepared.task)
-    if config.task is None and record["status"] == "done" and _image_parts.is_needed(keys):
-        record[jackknife.KEY] = _short_parts(_image_parts.pseudo_values(prepared))
+    record = of(directory, config, prepared.problem)
     if identity in to_replace(results):
         # The clock of the host that made an earlier record may have been ahead of this one.
         earlier = [
@@ -171,11 +169,11 @@ def _set_aside(path: Path) -> None:
         entry.rename(target / entry.name)
 
 
-def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None) -> Record:
+def of(directory: RunDirectory, config: Config, problem: Problem | None = None) -> Record:
     """The record of a run that has ended, from its directory.
 
     The settings are those that were asked for: the run has a batch size of its own in place of 0. The
-    operations of a task's model are counted only if the `task` is passed.
+    operations of a task's model are counted only if its `problem` is passed.
     """
     rows, summary, diverged = directory.read_metrics(), directory.summary(), {}
     if summary is None:
@@ -197,12 +195,13 @@ def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None
         info = DatasetInfo.from_json(directory.read_json("dataset.json"))
         described, operations = {"classes": info.num_classes}, _count_operations(trained, info)
     else:
-        described, operations = _describe_task(stored, summary), _count_for_task(trained, task)
+        described, operations = _describe_task(stored, summary), _count_for_task(trained, problem)
     # A run that began in a release without a count of rounds is assumed to have one per exchange.
     rounds_per_step = bool(summary.get("bytes_sent_per_agent")) / config.local_steps
     if summary.get("communication_rounds") is not None and rows[-1]["step"]:
         rounds_per_step = summary["communication_rounds"] / rows[-1]["step"]
     counts = directory.read_json("partition.json")["samples_by_agent_and_class"]
+    parts = summary.get(jackknife.KEY, {})
     has_classes = stored is None or len(counts[0]) > 1
     made_with = {k: v for k, v in directory.made_with().items() if k not in _NOT_KEPT}
     has_inputs = (directory.path / _INPUTS).exists()
@@ -213,6 +212,7 @@ def of(directory: RunDirectory, config: Config, task: PreparedTask | None = None
             **({"inputs": directory.read_json(_INPUTS)} if has_inputs else {}),
             "seed": config.seed,
             **described,
+            jackknife.KEY: _short_parts(parts, stored.metrics if stored else ()),
             **({TEST_SIZE: summary[TEST_SIZE]} if summary.get(TEST_SIZE) else {}),
             "status": "diverged" if diverged else "done",
             **diverged,
@@ -246,18 +246,17 @@ def _describe_task(stored: task_file.TaskFile, summary: dict[str, Any]) -> Recor
     return {
         "metrics": [metric.to_json() for metric in stored.metrics],
         "chance": {key: _short(level) for key, level in stored.chance.items()},
-        jackknife.KEY: _short_parts(summary.get(jackknife.KEY, {}), stored.metrics),
         **({"clients": clients} if clients else {}),
         **({"sampled_agents": len(summary["local_agents"])} if "local_agents" in summary else {}),
     }
 
 
-def _count_for_task(config: Config, task: PreparedTask | None) -> float | None:
+def _count_for_task(config: Config, problem: Problem | None) -> float | None:
     """Like `_count_operations`, but counts only matrix products and convolutions."""
-    if task is not None:
+    if isinstance(problem, TaskProblem):
         # A user's model may not be traceable here, which must not lose the finished run.
         with contextlib.suppress(Exception):
-            initial = task.initial
+            initial = problem.initial
             forward = jax.make_jaxpr(initial.model.forward)(initial.variables, initial.inputs)
             return flops.of_step(config, initial.num_classes or 0, flops.count(forward.jaxpr))
     return None
@@ -305,7 +304,7 @@ def _short(number: Any) -> Any:
     return float(f"{number:.6g}") if isinstance(number, float) else number
 
 
-def _short_parts(parts: dict[str, list[float]], of_task: Sequence[Metric] = ()) -> Record:
+def _short_parts(parts: dict[str, list[float]], of_task: Sequence[Metric]) -> Record:
     """Omits the percentages, whose intervals need only the size of the test set."""
     needed = (key for key in parts if (metric := of_key(key, of_task)) and metric.unit != "%")
     return {key: [*map(_short, parts[key])] for key in needed}

@@ -25,7 +25,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Speeds
 from ccl_jax.network.settings import SPEED_SETTINGS
 from ccl_jax.network.speeds import Rates
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api, preparation
 from experiments.study import _exchange, _paths, inputs, records
 from experiments.study.plan import Job
 from experiments.study.records import Record
@@ -212,7 +212,7 @@ class Timer:
         if key not in self._rates:
             stated = speeds.stated()
             if needs_data:
-                run = preparation.build(config.replace(seeds=1, workdir=None, resume=False))
+                run = api.build(config.replace(seeds=1, workdir=None, resume=False))
                 assert run.network.rates is not None
                 stated["latency_ms"] = run.network.rates.links
             self._rates[key] = Speeds(**stated).for_agents(agents)

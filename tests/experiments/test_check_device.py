@@ -12,7 +12,6 @@ EMULATED_TPU = """
 import multiprocessing, os, time
 import jax, jax.numpy as jnp
 from ccl_jax import lowering
-from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from experiments.check_device import _tasks
 

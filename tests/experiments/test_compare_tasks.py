@@ -19,7 +19,8 @@ def make(path, value, metric=ERROR, **settings):
     directory = RunDirectory(path)
     directory.create(dataclasses.asdict(Config(task="unregistered", epochs=1, **settings)))
     keys = (*metric.keys, *LOSS.keys)
-    task_file.write(directory, (metric, LOSS), dict.fromkeys(keys, 10.0), np.zeros((1, 1)))
+    stored = task_file.TaskFile((metric, LOSS), dict.fromkeys(keys, 10.0), np.zeros((1, 1)))
+    task_file.write(directory, stored)
     results = {"diverged": "too large"} if value is None else dict.fromkeys(keys, value)
     directory.replace_metrics([{"epoch": 1, "step": 5} | results])
     if value is not None:

@@ -2,13 +2,13 @@
 
 import matplotlib.image
 
-from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs import api
 from experiments.digits import DEFAULTS
 from experiments.idea import command as idea
 
 
 def test_each_agent_shows_images_that_it_trains_on():
-    data = run_data.load(DEFAULTS)
+    data = api.divide(DEFAULTS)
     for own, shown in zip(data.partition.indices, idea.some_images(9), strict=True):
         held = data.dataset.train_images[own, ..., 0]
         assert shown.shape == (9, 8, 8) and len({image.tobytes() for image in shown}) == 9

@@ -7,9 +7,11 @@ import pytest
 from PIL import Image
 
 import ccl_jax
-from ccl_jax.data import datasets, private_split
+from ccl_jax.data import datasets
+from ccl_jax.runs import api
+from ccl_jax.runs.adapters import images
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import protection, run_data
+from ccl_jax.runs.preparation import protection
 from experiments import export, manifest, predict
 from tests.data import dicom_files
 
@@ -41,14 +43,16 @@ def test_the_command_writes_a_manifest_that_is_read_back(tmp_path, capsys, monke
 
 
 def test_a_private_split_hashes_whole_identifiers_and_not_their_pseudonyms(tmp_path):
+    config = Config(dataset="folder", data_dir=str(tmp_path), image_size=8, dp_epsilon=3)
+
     def test_files():
-        split = private_split.redraw_test_images(datasets.load("folder", tmp_path, image_size=8))
+        split = api.divide(config.replace(agents=1, partition="iid")).dataset
         assert "independently of the others. This gives" in split.notes[-1]
         return {file for file in split.test_origins.files if not file.endswith("new")}
 
     write_scans(tmp_path)
     before = test_files()
-    dicom_files.write(tmp_path / "ill/new", RAMP, "A/24")  # Changes all pseudonyms.
+    dicom_files.write(tmp_path / "ill/new", RAMP + 100, "A/24")  # Changes all pseudonyms.
     assert test_files() == before
 
 
@@ -60,7 +64,7 @@ def test_the_guarantee_has_the_true_unit_and_epsilon(known, unit, tmp_path):
     )
     config = Config(dataset="folder", data_dir=str(tmp_path), partition="iid", agents=2, epochs=2)
     config = config.replace(dp_epsilon=3, dp_unit="patient", dp_sample_rate=1)
-    data = protection.with_privacy(config, run_data.load(config))
+    data = protection.protect(config, *images.divide(config))
     # Two agents with two full batches each are one Gaussian mechanism with half the noise.
     expected = accounting.get_epsilon_gaussian(data.privacy.noise_multiplier / 2, 1e-5)
     assert 2.99 < expected <= data.guarantee.epsilon == 3

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api
 from ccl_jax.runs.reporting import console
 from experiments import cifar10, cifar100, cli, digits, flops, fmnist, imagenet, imagenette, presets
 from experiments._support import published, tuned_presets
@@ -102,7 +102,7 @@ def test_another_method_takes_what_it_has(algorithm, momentum, weight_decay, gos
     _, config, _ = configured("--preset=dyck32/0.1", f"--algorithm={algorithm}")
     taken = config.momentum, config.weight_decay, config.gossip_rate
     assert taken == (momentum, weight_decay, gossip_rate)
-    preparation.check_settings(config)
+    api.check_settings(config)
     _, config, _ = configured("--preset=dyck32/0.1", f"--algorithm={algorithm}", "--momentum=0.5")
     assert config.momentum == 0.5  # What is given is not left out.
 

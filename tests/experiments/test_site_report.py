@@ -16,17 +16,17 @@ from PIL import Image
 from sklearn import metrics
 
 from ccl_jax import privacy
-from ccl_jax.data import private_split
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import load_pretrained
+from ccl_jax.runs.adapters.images import selection
+from ccl_jax.runs.api import load_run
 from ccl_jax.runs.fine_tuning import activations
-from ccl_jax.runs.loading import load_run
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.reporting.statistics import Difference
 from ccl_jax.sites.images import site_images, site_runs
 from ccl_jax.training import ridge
 from experiments import cli, export, predict, site, solar, trained
-from experiments._support import site_models
+from experiments._support import site_models, workload
 from experiments.privacy_checks import _study
 from experiments.site_report import (
     _images,
@@ -492,7 +492,8 @@ def test_private_defaults():
     def chosen(sizes, **given):
         config = site_runs.with_defaults(site.USUAL.replace(**given), given)
         shards = np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])
-        data = Data(None, Partition("sites", tuple(shards)), (), (), {}, batch_size=20)
+        dataset = workload.noise("digits-cnn", sum(sizes))
+        data = Data(dataset, sum(sizes), None, Partition("sites", tuple(shards)), {}, batch_size=20)
         return config.dp_clip, config.dp_sample_rate, site_runs.default_epochs(config, data)
 
     # One Gaussian mechanism with epsilon 3 has a noise multiplier of 1.391.
@@ -515,7 +516,7 @@ def test_the_models_without_privacy_have_their_own_defaults(given):
 @pytest.fixture
 def usual_folds(monkeypatch):
     """Gives a private report the folds of the plain one, so that their numbers can be compared."""
-    monkeypatch.setattr(private_split, "redraw_test_images", lambda dataset: dataset)
+    monkeypatch.setattr(selection, "_has_drawn_test", lambda dataset: False)
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ import resource
 
 import pytest
 
-from ccl_jax.runs import trainer
 from ccl_jax.runs.storage import directory
 from experiments._support import commands
 from tests.support.messages import assert_mentions
@@ -65,7 +64,7 @@ def test_a_disk_that_fills_up_while_metrics_are_written(tmp_path, capsys):
     limit = resource.getrlimit(resource.RLIMIT_FSIZE)
 
     def train():
-        with trainer.writing_to(tmp_path):
+        with directory.writing_to(tmp_path):
             run.log({"epoch": 1, "text": 200 * "x"})
 
     resource.setrlimit(resource.RLIMIT_FSIZE, (100, limit[1]))

@@ -249,7 +249,7 @@ def test_a_run_that_finds_its_batch_size_is_known_by_what_was_asked(write, tmp_p
 
 def test_its_data_are_downloaded_as_it_says(write, monkeypatch):
     asked = []
-    monkeypatch.setattr(inputs, "_first_set", asked.append)
+    monkeypatch.setattr(inputs, "_read", asked.append)
     text = SMALL.replace("alpha = 1.0", 'download = false\nmirror = "https://files.example"')
     inputs.dataset(catalogue.load(write(text)).jobs()[0].config)
     assert (asked[0].download, asked[0].mirror) == (False, "https://files.example")

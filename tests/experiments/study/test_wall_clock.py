@@ -111,7 +111,7 @@ def test_the_names_in_an_assumed_table_are_those_of_the_clients(tmp_path):
 
     @ccl_jax.tasks.register("abc", model=lambda w, x: x @ w, params=x[0], loss_fn=jnp.multiply)
     def read(data_dir):
-        return ccl_jax.tasks.TaskData((x, x[:, 0]), (x, x[:, 0]), np.repeat(["a", "b", "c"], 10))
+        return ccl_jax.tasks.TaskData((x, x[:, 0]), (-x, x[:, 0]), np.repeat(["a", "b", "c"], 10))
 
     (links := tmp_path / "links.csv").write_text("a,b,latency_ms\nc,b,900\nc,a,100\nb,a,100\n")
     run = run_of(Config(task="abc", agents=3, topology="star", devices=1), [10], [10], [80])
