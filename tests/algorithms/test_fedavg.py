@@ -279,7 +279,7 @@ def config(tmp_path):
     def read(data_dir):
         clients = np.repeat(np.arange(AGENTS), SIZES)
         examples = (INPUTS[clients], TARGETS[clients])
-        return tasks.TaskData(examples, (INPUTS, TARGETS), clients, np.arange(AGENTS))
+        return tasks.TaskData(examples, (-INPUTS, -TARGETS), clients, np.arange(AGENTS))
 
     yield ccl_jax.Config(
         task="unequal",

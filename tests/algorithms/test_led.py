@@ -5,9 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from ccl_jax import algorithms, graphs
+from ccl_jax import Config, algorithms, graphs, prepare
 from ccl_jax.network import Network
-from ccl_jax.runs import Config, preparation
 from tests.algorithms.quadratics import Quadratics, ring_weights
 
 W, PROBLEM = ring_weights(5), Quadratics(agents=5, size=3, seed=4)
@@ -96,7 +95,7 @@ def test_a_run_throws_coins_of_its_seed_for_proxskip_only():
     config = Config(
         dataset="digits", model="digits-cnn", agents=4, local_steps=4, seed=9, devices=1
     )
-    runs = [preparation.prepare(config.replace(algorithm=name)) for name in ("proxskip", "led")]
+    runs = [prepare(config.replace(algorithm=name)) for name in ("proxskip", "led")]
     assert [run.network.coins for run in runs] == [9, None]
     assert runs[0].network.whole().coins == 9
 

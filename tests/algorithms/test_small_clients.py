@@ -12,7 +12,7 @@ import pytest
 import ccl_jax
 from ccl_jax import tasks
 from ccl_jax.data import feeds
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 
 SIZES, TARGETS = np.array([48, 3, 1, 12]), np.float32([0, 4, -8, 1])
 CLIENTS = np.repeat(np.arange(4), SIZES)
@@ -88,7 +88,7 @@ def test_filled_batches_use_all_examples_of_a_small_client_about_equally():
 def config():
     @tasks.register("constants", model=linear, params=START, loss_fn=squared_error)
     def read(data_dir):
-        return tasks.TaskData(EXAMPLES, EXAMPLES, CLIENTS)
+        return tasks.TaskData(EXAMPLES, tuple(-x for x in EXAMPLES), CLIENTS)
 
     settings = {"batch_size": BATCH_SIZE, "local_steps": LOCAL_STEPS, "lr": LR, "epochs": 1}
     yield ccl_jax.Config(task="constants", agents=4, topology="star", **settings).replace(
@@ -118,7 +118,7 @@ def test_small_agents_with_images_train_in_every_step(tmp_path):
     run = ccl_jax.prepare(config, dataset)
 
     def samples_per_epoch(run):
-        indices = np.stack(list(ImageFitter(run).feed.epoch(1)))
+        indices = np.stack(list(Fitter(run).feed.epoch(1)))
         return sorted((indices >= 0).sum(axis=(0, 2)).tolist())
 
     assert samples_per_epoch(run) == [STEPS, STEPS, STEPS, 48]

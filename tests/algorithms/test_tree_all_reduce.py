@@ -220,7 +220,10 @@ def test_a_sum_takes_twice_the_radius_and_two_messages_per_tree_edge(graph):
         ("ring", {"hyperparameters": {"optimizer": optax.sgd(1.0)}}, "cannot be combined"),
         (
             "ring",
-            {"hyperparameters": {"optimizer": optax.sgd(1.0), "momentum": 0.5}},
+            {
+                "hyperparameters": {"optimizer": optax.sgd(1.0), "momentum": 0.5},
+                "learning_rate": None,
+            },
             "already built",
         ),
     ],
@@ -228,7 +231,10 @@ def test_a_sum_takes_twice_the_radius_and_two_messages_per_tree_edge(graph):
 def test_unsupported_settings_are_refused(graph, options, message):
     with pytest.raises(ValueError, match=message):
         ccl_jax.make_train_step(
-            apply_fn, graphs.make(graph, AGENTS), "tree-all-reduce", learning_rate=LR, **options
+            apply_fn,
+            graphs.make(graph, AGENTS),
+            "tree-all-reduce",
+            **{"learning_rate": LR} | options,
         )
 
 

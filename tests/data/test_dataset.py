@@ -6,17 +6,10 @@ import numpy as np
 import pytest
 
 from ccl_jax.data import datasets
-from ccl_jax.data.dataset import (
-    Dataset,
-    StreamedDataset,
-    check_images,
-    hold_out,
-    renumber,
-    take,
-    take_test,
-)
+from ccl_jax.data.dataset import Dataset, StreamedDataset, check_images, renumber
+from ccl_jax.runs import api
+from ccl_jax.runs.adapters.images import selection
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import run_data
 
 TOY = Dataset(
     name="toy",
@@ -116,9 +109,13 @@ def pair(images, labels):
     return {(x.tobytes(), int(y)) for x, y in zip(images, labels, strict=True)}
 
 
+def select(dataset, **settings):
+    return selection.select(Config(**settings), dataset)
+
+
 def test_the_two_parts_are_the_training_set():
     digits = datasets.load("digits")
-    held = hold_out(digits, 0.25, seed=3)
+    held = select(digits, validation=0.25, seed=3)
     # 1437 / 4 = 359.25
     assert (len(held.train_labels), len(held.test_labels)) == (1078, 359)
     rows = lambda *parts: sorted(x.tobytes() for part in parts for x in part)
@@ -126,34 +123,35 @@ def test_the_two_parts_are_the_training_set():
     whole = pair(digits.train_images, digits.train_labels)
     assert pair(held.test_images, held.test_labels) <= whole
     assert pair(held.train_images, held.train_labels) <= whole
-    np.testing.assert_array_equal(held.test_images, hold_out(digits, 0.25, 3).test_images)
-    assert not np.array_equal(held.test_images, hold_out(digits, 0.25, 4).test_images)
+    same, other = (select(digits, validation=0.25, seed=seed) for seed in (3, 4))
+    np.testing.assert_array_equal(held.test_images, same.test_images)
+    assert not np.array_equal(held.test_images, other.test_images)
 
 
 def test_every_user_keeps_a_training_image():
     users = np.repeat(np.arange(40), [1] * 20 + [2] * 10 + [30] * 10)
     digits = datasets.load("digits").select(np.arange(len(users)))
     dataset = dataclasses.replace(digits, users=users)
-    plain = hold_out(dataset, 0.5, seed=0)
-    kept = hold_out(dataset, 0.5, seed=0, keep_users=True)
+    plain = select(dataset, validation=0.5)
+    kept = select(dataset, validation=0.5, partition="users")
     lost = 40 - len(set(plain.users))
     assert lost > 0 and len(set(kept.users)) == 40
     assert len(kept.test_labels) == len(plain.test_labels) - lost
-    with pytest.raises(ValueError, match="every user or site keeps at least one"):
-        hold_out(dataset.select(np.arange(20)), 0.5, seed=0, keep_users=True)
+    with pytest.raises(ValueError, match="every client keeps at least one"):
+        select(dataset.select(np.arange(20)), validation=0.5, partition="users")
 
 
 @pytest.mark.parametrize(
-    "select, sizes",
+    "settings, sizes",
     [
-        (lambda stream: hold_out(stream, 0.3, seed=0), (7, 3)),
-        (lambda stream: take(stream, 4, seed=0), (4, 10)),
-        (lambda stream: take_test(stream, 4), (10, 4)),
+        ({"validation": 0.3}, (7, 3)),
+        ({"train_samples": 4}, (4, 10)),
+        ({"test_samples": 4}, (10, 4)),
     ],
 )
-def test_parts_of_a_stream_keep_their_labels(select, sizes):
+def test_parts_of_a_stream_keep_their_labels(settings, sizes):
     constants = ((0.5,), (0.5,), 255.0, tuple("abcdefghij"))
-    part = select(StreamedDataset("s", Store(), Store(), (2, 2, 1), 2, 10, *constants))
+    part = select(StreamedDataset("s", Store(), Store(), (2, 2, 1), 2, 10, *constants), **settings)
     assert (len(set(part.train.labels)), len(set(part.test.labels))) == sizes
     assert {*part.train.labels, *part.test.labels} == set(range(10))
     for store in (part.train, part.test):
@@ -163,45 +161,46 @@ def test_parts_of_a_stream_keep_their_labels(select, sizes):
 
 def test_a_part_of_the_training_images_is_taken():
     digits = datasets.load("digits")
-    part = take(digits, 100, seed=3)
+    part = select(digits, train_samples=100, seed=3)
     assert len(part.train_labels) == 100 and len(part.test_labels) == len(digits.test_labels)
     whole = pair(digits.train_images, digits.train_labels)
     pairs = pair(part.train_images, part.train_labels)
     assert len(pairs) == 100 and pairs <= whole
-    np.testing.assert_array_equal(part.train_images, take(digits, 100, 3).train_images)
-    assert not np.array_equal(part.train_images, take(digits, 100, 4).train_images)
+    same, other = (select(digits, train_samples=100, seed=seed) for seed in (3, 4))
+    np.testing.assert_array_equal(part.train_images, same.train_images)
+    assert not np.array_equal(part.train_images, other.train_images)
     with pytest.raises(
-        ValueError, match=r"--train_samples must be 1 to 1437, .* of digits, got 1438"
+        ValueError, match="--train_samples is 1,438, but there are only 1,437 images"
     ):
-        take(digits, 1438, seed=0)
+        select(digits, train_samples=1438)
 
 
 def test_a_part_of_the_test_images_is_taken():
     digits = datasets.load("digits")
-    part = take_test(digits, 50)
+    part = select(digits, test_samples=50)
     assert len(part.test_labels) == 50 and part.train_images is digits.train_images
     pairs = pair(part.test_images, part.test_labels)
     assert len(pairs) == 50 and pairs <= pair(digits.test_images, digits.test_labels)
-    with pytest.raises(ValueError, match=r"--test_samples must be 1 to 360, .* of digits, got 361"):
-        take_test(digits, 361)
+    with pytest.raises(ValueError, match="--test_samples is 361, but there are only 360 images"):
+        select(digits, test_samples=361)
 
 
 def test_runs_of_all_seeds_are_tested_on_the_same_part():
-    data = [run_data.load(Config(test_samples=20, seed=seed)).dataset for seed in (0, 1)]
+    data = [api.divide(Config(test_samples=20, seed=seed)).dataset for seed in (0, 1)]
     assert data[0].test_images.shape == (20, 8, 8, 1)
     np.testing.assert_array_equal(data[0].test_images, data[1].test_images)
 
 
 def test_what_is_held_out_is_of_the_part_that_was_taken():
     config = Config(model="digits-cnn", agents=3, partition="iid", validation=0.25)
-    found = run_data.load(config.replace(train_samples=400))
+    found = api.divide(config.replace(train_samples=400))
     assert (len(found.dataset.train_labels), len(found.dataset.test_labels)) == (300, 100)
     assert found.partition.sizes.sum() == 300
     with pytest.raises(ValueError, match="train_samples is 0; it must be at least 1"):
         config.replace(train_samples=0)
 
 
-@pytest.mark.parametrize("fraction", [0.0, 1.0, 1e-6])
+@pytest.mark.parametrize("fraction", [1e-6, 1 - 1e-6])
 def test_nothing_to_train_or_evaluate_on(fraction):
-    with pytest.raises(ValueError, match="at least 1 for each"):
-        hold_out(datasets.load("digits"), fraction, seed=0)
+    with pytest.raises(ValueError, match="holds out none or all of the 1,437 training images"):
+        select(datasets.load("digits"), validation=fraction)

@@ -7,7 +7,6 @@ import pytest
 from scipy import ndimage
 
 from ccl_jax.data import feature_shift, partition
-from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.feature_shift import Shift
 from ccl_jax.data.feeds import OnDevice, Shuffler
 
@@ -73,13 +72,10 @@ def test_shifted_feed():
     count = 8
     images = np.random.default_rng(1).integers(0, 256, (count, 6, 6, 3), np.uint8)
     labels = np.arange(count, dtype=np.int32) % 2
-    dataset = Dataset(
-        "toy", images, labels, images, labels, 2, (0.5,) * 3, (0.5,) * 3, 255.0, ("a", "b")
-    )
-    feed = OnDevice(dataset, Shuffler(partition.iid(labels, 2, 0), 3, seed=0))
+    feed = OnDevice(images, labels, Shuffler(partition.iid(labels, 2, 0), 3, seed=0))
     shifts = (Shift("rotation", 1.0), Shift("colour", 0.3))
     degrees = (np.array([0, np.pi], np.float32), np.array([[1, 1, 1], [2, 1, 0]], np.float32))
-    shifted = feature_shift.Shifted(feed, shifts, degrees, dataset.scale)
+    shifted = feature_shift.Shifted(feed, shifts, degrees, 255.0)
     assert (shifted.agents, shifted.steps) == (2, 2)
     fetch = jax.jit(shifted.fetch)
     for plain_item, item in zip(feed.epoch(3), shifted.epoch(3), strict=True):

@@ -1,18 +1,16 @@
 """Feeds: the order of samples, and the images that are decoded while training runs."""
 
-import types
-
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import linen as nn
 
-from ccl_jax.data import augment, datasets, feeds, partition
+from ccl_jax.data import augment, datasets, feeds, image_readers, partition
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.partition import Partition
 from ccl_jax.training import metrics
-from ccl_jax.training.evaluation import Evaluator
+from tests.training.evaluators import evaluation_of, evaluator_of
 
 
 def make_partition(sizes):
@@ -59,13 +57,16 @@ def test_bad_batch_sizes():
 def test_the_last_batch_of_images_is_padded_with_its_own_images(here):
     # The outputs of frozen layers are not uint8.
     images, labels = np.arange(10, dtype=np.float32).reshape(10, 1, 1, 1) / 2, np.arange(1, 11)
-    dataset = types.SimpleNamespace(train_images=images, train_labels=labels.astype(np.int32))
+    examples = image_readers.InMemory("train", images, labels.astype(np.int32))
     sampler = feeds.Shuffler(make_partition([6, 4]), 3, seed=0, repeats_last_batch=True)
-    feed = feeds.of_images(dataset, sampler, here) if here else feeds.OnDevice(dataset, sampler)
+    feed = (
+        feeds.OnHost(examples, sampler, here) if here else feeds.OnDevice(*examples.arrays, sampler)
+    )
     (item,) = feed.epoch(1, start=1)
     last = epoch_indices(sampler.partition, 3, 1, 0)[1, 1, 0]
     batch = jax.tree.map(lambda x: x[-1].ravel().tolist(), feed.fetch(feed.constants, item))
-    assert batch == ([last / 2] * 3, [last + 1, 0, 0], [True, False, False])
+    assert (batch.inputs, batch.mask) == ([last / 2] * 3, [True, False, False])
+    assert batch.labels[0] == last + 1
     assert jax.eval_shape(feed.fetch, feed.constants, feed.item).inputs.dtype == np.float32
 
 
@@ -86,15 +87,15 @@ def load(folder):
 
 
 def stream(dataset, split, batch_size, max_unreadable=0):
-    sampler = feeds.Shuffler(split, batch_size, seed=0)
-    return feeds.of_stream(dataset, sampler, feeds.ALL_AGENTS, 3, max_unreadable)
+    examples, _ = image_readers.examples_of(dataset, 3, max_unreadable)
+    return feeds.OnHost(examples, feeds.Shuffler(split, batch_size, seed=0))
 
 
 def test_stream_is_the_set_in_memory_and_resumes_exactly(folder):
     streamed, held = load(folder)
     split = partition.dirichlet(held.train_labels, 3, 0.5, seed=1, min_samples=4)
     feed = stream(streamed, split, 4)
-    plain = feeds.OnDevice(held, feeds.Shuffler(split, 4, seed=0))
+    plain = feeds.OnDevice(held.train_images, held.train_labels, feeds.Shuffler(split, 4, seed=0))
     assert (feed.agents, feed.steps) == (3, plain.steps)
     for epoch in (1, 2):
         items = list(feed.epoch(epoch))
@@ -103,7 +104,9 @@ def test_stream_is_the_set_in_memory_and_resumes_exactly(folder):
             assert jax.tree.map(lambda x: (x.shape, x.dtype), item) == jax.tree.map(
                 lambda x: (x.shape, x.dtype), feed.item
             )
-            jax.tree.map(np.testing.assert_array_equal, item, plain.fetch(plain.constants, indices))
+            expected = plain.fetch(plain.constants, indices)
+            unpadded = item._replace(labels=item.labels * item.mask)
+            jax.tree.map(np.testing.assert_array_equal, unpadded, expected)
         for start in range(feed.steps + 1):
             tail = list(feed.epoch(epoch, start))
             jax.tree.map(np.testing.assert_array_equal, tail, items[start:])
@@ -176,41 +179,29 @@ def test_streamed_evaluation_is_that_of_the_centre_crops_in_memory(folder, batch
     model = Linear()
     keys = jax.random.split(jax.random.key(0), 2)
     params = jax.vmap(lambda k: model.init(k, jnp.zeros((1, SIDE, SIDE, 3)))["params"])(keys)
-    ours = Evaluator(model, streamed, batch_size, workers=2)(params, {})
-    expected = Evaluator(model, cropped, 500)(params, {})
-    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), ours, expected)
+    ours = evaluation_of(evaluator_of(model, streamed, batch_size), 2)((params, {}))
+    expected = evaluation_of(evaluator_of(model, cropped), 2)((params, {}))
+    assert "consensus_sure" in ours and ours == pytest.approx(expected, rel=1e-5)
 
     # An image that cannot be read leaves the sum and the count.
     (folder / "val" / "ant" / "0.png").write_bytes(b"")
-    fewer = Evaluator(model, streamed, batch_size)(params, {})
+    fewer = evaluation_of(evaluator_of(model, streamed, batch_size), 2)((params, {}))
     images = augment.normalize(cropped.test_images, cropped.mean, cropped.std, 255.0)
-    logits = np.stack(
-        [
-            model.apply(
-                {
-                    "params": {
-                        "Dense_0": {
-                            "kernel": params["Dense_0"]["kernel"][i],
-                            "bias": params["Dense_0"]["bias"][i],
-                        }
-                    }
-                },
-                images,
-            )[1]
-            for i in range(2)
-        ]
-    )
+    logits = np.asarray(jax.vmap(lambda p: model.apply({"params": p}, images)[1])(params))
     hits = logits.argmax(axis=-1) == cropped.test_labels
-    np.testing.assert_allclose(fewer.local[:, 0], hits[:, 1:].mean(axis=1))
+    accuracies = [fewer["local_accuracy_min"], fewer["local_accuracy_max"]]
+    np.testing.assert_allclose(accuracies, np.sort(hits[:, 1:].mean(axis=1)))
+    readable = [sure(x[1:], cropped.test_labels[1:]) for x in logits]
+    assert fewer["local_sure_mean"] == pytest.approx(np.mean(readable), rel=1e-5)
     with pytest.raises(ValueError, match=r"val/ant/0\.png: "):
-        Evaluator(model, streamed, batch_size, max_unreadable=0)(params, {})
+        evaluator_of(model, streamed, batch_size, max_unreadable=0)((params, {})).of_consensus()
 
 
 def test_padding_is_not_read(folder):
     streamed, held = load(folder)
     indices = np.array([[0, feeds.PADDING], [feeds.PADDING, 26]])
-    skipped = feeds.Skipped(0)
-    (first, second) = feeds.decode_ahead(streamed.train, indices, 16, skipped, workers=1)
+    skipped = image_readers.Skipped(0)
+    (first, second) = image_readers.decode_ahead(streamed.train, indices, 16, skipped, workers=1)
     np.testing.assert_array_equal(first[0][0], held.train_images[0])
     np.testing.assert_array_equal(second[0][1], held.train_images[26])
     np.testing.assert_array_equal(first[2], [True, False])

@@ -20,8 +20,8 @@ from PIL import Image
 
 from ccl_jax.data import datasets, fetch
 from ccl_jax.data.sets import photographs
+from ccl_jax.runs import api
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import run_data
 from tests.data.conftest import idx_bytes
 
 USUAL_PLACES = fetch.usual_places
@@ -382,7 +382,7 @@ def test_found_where_datasets_usually_lie(server, cifar10, tmp_path, place):
 def test_settings_of_a_run(server, cifar10, monkeypatch, capsys):
     monkeypatch.delenv("CCL_MIRROR")
     config = Config(dataset="cifar10", mirror=server.url, agents=1, batch_size=1, quiet=True)
-    assert run_data.load(config).partition.sizes.sum() == 5
+    assert api.divide(config).partition.sizes.sum() == 5
     assert capsys.readouterr().err == ""
     with pytest.raises(ValueError, match=r"mirror 'here' is not an HTTP .* URL such as https://"):
         dataclasses.replace(config, mirror="here")

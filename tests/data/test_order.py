@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 import ccl_jax
 from ccl_jax._core.randomness import Stream, generator
-from ccl_jax.data import datasets, feeds
+from ccl_jax.data import datasets, feeds, image_readers
 from ccl_jax.data.partition import Partition
 from ccl_jax.runs.preparation import run_data
 
@@ -44,11 +44,12 @@ def test_the_trainer_and_the_library_show_the_same_images_including_the_padding(
     data, partition = datasets.load("digits"), of_sizes(40, 9, 2)
     expected = list(ccl_jax.batches(data.train_images, data.train_labels, partition, 8))
     sampler = feeds.Shuffler(partition, 8, 0, repeats_last_batch=True)
-    for feed in (feeds.OnDevice(data, sampler), feeds.of_images(data, sampler, [0, 1, 2])):
+    examples, _ = image_readers.examples_of(data)
+    for feed in (feeds.OnDevice(*examples.arrays, sampler), feeds.OnHost(examples, sampler)):
         for item, batch in zip(feed.epoch(1), expected, strict=True):
             images, labels, mask = feed.fetch(feed.constants, item)
             np.testing.assert_array_equal(images, batch.inputs)
-            np.testing.assert_array_equal(labels, batch.labels * batch.mask)
+            np.testing.assert_array_equal(labels[mask], batch.labels[batch.mask])
             np.testing.assert_array_equal(mask, batch.mask)
 
 

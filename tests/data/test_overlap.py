@@ -6,8 +6,8 @@ import pytest
 from PIL import Image
 
 import ccl_jax
-from ccl_jax.data.dataset import drawn_for_test
-from ccl_jax.runs.preparation import run_data
+from ccl_jax.data import splits
+from ccl_jax.runs import api
 
 PATIENTS = np.repeat(np.arange(40), 4)
 LABELS = PATIENTS % 2
@@ -18,7 +18,7 @@ IMAGES[:, 0, 0] = PATIENTS
 
 def load(place, dataset="npz", **settings):
     settings = {"agents": 2, "partition": "iid"} | settings
-    return run_data.load(ccl_jax.Config(dataset=dataset, data_dir=str(place), **settings)).dataset
+    return api.divide(ccl_jax.Config(dataset=dataset, data_dir=str(place), **settings)).dataset
 
 
 def patients_of(dataset):
@@ -91,7 +91,7 @@ def test_all_real_identifiers_link_images(tmp_path, lesions, count):
 
 def test_an_explicit_choice_holds_out_single_images(tmp_path):
     tested = load(write_npz(tmp_path, users=PATIENTS), group_column="none").test_images[..., 0]
-    np.testing.assert_array_equal(tested, IMAGES[drawn_for_test(LABELS)])
+    np.testing.assert_array_equal(tested, IMAGES[splits.by_class(LABELS)])
 
 
 def test_validation_keeps_users_that_are_agents(tmp_path):

@@ -12,9 +12,9 @@ import ccl_jax
 from ccl_jax import lowering
 from ccl_jax._core import jaxprs
 from ccl_jax.runs import trainer
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import agent_groups
-from ccl_jax.training import divergence, evaluation
+from ccl_jax.training import device_rows, divergence
 from ccl_jax.training.progress import Progress
 from experiments._support import commands, workload
 from tests.devices.test_platforms import Small
@@ -62,7 +62,7 @@ def test_each_device_holds_only_its_own_agents():
 
     def estimate(blocks):
         plan = types.SimpleNamespace(blocks=blocks, batch_devices=1)
-        return agent_groups.estimate(run.seen, run.algorithm, run.network, run.objective, plan, 32)
+        return agent_groups.estimate(run.problem, run.parts, plan, 32)
 
     one, two, four = map(estimate, (1, 2, 4))
     assert [x.agents for x in (one, two, four)] == [8, 4, 2]
@@ -87,22 +87,18 @@ def test_a_run_on_a_small_device_trains_and_evaluates_in_groups(flag, size, monk
     config = workload.STEP.replace(model="digits-cnn", agents=8, devices=1, **workload.CCL)
     run = workload.prepare(config.replace(agents_at_once=flag))
     assert any("8 agents in groups of 1" in note for note in trainer.notes(run)) == (flag is None)
-    parts = (run.model, run.algorithm, run.network, run.objective)
-    state = ccl_jax.training.initial_state.state_shapes(*parts, (8, 8, 1))
+    learner = run.problem.learner
+    state = run.parts.state_shapes(learner.shapes, learner.inputs)
 
-    def stop_at_compilation(model, info, mesh, together, *_):
+    def stop_at_compilation(self, task, scoring, examples, plan, together):
         raise InterruptedError(f"{together} models")
 
-    monkeypatch.setattr(evaluation, "programs", stop_at_compilation)
+    monkeypatch.setattr(device_rows.DeviceRows, "__init__", stop_at_compilation)
     with lowering.compiled_for("tpu"):
-        program = jax.make_jaxpr(ImageFitter(run).make_step())(
-            state, tiny.batch(8, image=(8, 8, 1))
-        )
-        fitter = ImageFitter(run)
-        fitter.models_of = lambda _: (np.zeros(8), {})
-        options = fitter.options
+        batch = tiny.batch(8, image=(8, 8, 1))
+        program = jax.make_jaxpr(Fitter(run).make_step())(state, batch, learner.frozen)
         with pytest.raises(InterruptedError, match=f"{size} models"):
-            options.evaluate(state)
+            Fitter(run).evaluate(state)
     loops = [x.params["length"] for x in jaxprs.walk(program) if x.primitive.name == "scan"]
     assert loops == [8 // size] * 2  # Cross-features and gradients.
 
@@ -115,9 +111,7 @@ def test_the_estimate_is_close_to_the_recorded_figures_of_the_cuda_compiler():
             workload.STEP.replace(**settings, **workload.CCL), None, row["classes"]
         )
         with lowering.compiled_for("gpu"):
-            memory = agent_groups.estimate(
-                run.seen, run.algorithm, run.network, run.objective, run.plan, 32
-            )
+            memory = agent_groups.estimate(run.problem, run.parts, run.plan, 32)
         size = row["agents_at_once"] or row["agents"]
         estimate = memory.fixed_bytes + size * memory.bytes_per_agent
         # The choice leaves a fifth of the memory free. An overestimate only makes the groups smaller.

@@ -207,9 +207,9 @@ APART = """
 import sys
 from pathlib import Path
 
-from ccl_jax import Config
+from ccl_jax import Config, prepare
 from ccl_jax.devices import hosts
-from ccl_jax.runs import preparation, sweep
+from ccl_jax.runs import sweep
 from ccl_jax.runs.preparation import provenance
 
 port, me, folder = sys.argv[1], int(sys.argv[2]), Path(sys.argv[3])
@@ -226,7 +226,7 @@ config = Config(
     process_id=me,
 )
 _, (config,) = sweep.members(config.replace(workdir=str(folder)), {"": config})
-run = preparation.prepare(config)
+run = prepare(config)
 print(run.plan.devices)
 try:
     provenance.agree(run.config, run.checksums)

@@ -11,7 +11,7 @@ import pytest
 import ccl_jax
 from ccl_jax import lowering, models
 from ccl_jax.devices import memory
-from ccl_jax.runs import preparation
+from ccl_jax.runs.adapters import images
 
 # Threads that begin after the call, as JAX's do, fill 100 MB again and again.
 PROGRAM = """
@@ -65,7 +65,7 @@ def test_large_steps_are_those_of_large_models_or_batches(name, batch_size, larg
     asked = []
     monkeypatch.setattr(memory, "keep_freed", lambda: asked.append(True))
     shape = {"digits-cnn": (8, 8, 1), "lenet5": (28, 28, 1)}.get(name, (32, 32, 3))
-    preparation.prepare_memory(models.make(name, 10), shape, batch_size)
+    images.prepare_memory(models.make(name, 10), shape, batch_size)
     assert bool(asked) is large
 
 

@@ -391,8 +391,7 @@ def test_too_few_cpu_devices_are_said_once(requested, count, notes, monkeypatch,
 
 
 PREPARING = """
-from ccl_jax import Config
-from ccl_jax.runs.preparation import prepare
+from ccl_jax import Config, prepare
 
 config = Config(algorithm="optax", agents=6, devices=3, workdir="nowhere")
 print(prepare(config).plan.devices)

@@ -12,12 +12,13 @@ from flax import linen as nn
 from jax import export
 
 import ccl_jax
-from ccl_jax import algorithms, graphs, lowering, training
+from ccl_jax import algorithms, graphs, lowering, models, training
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import layers, norm
 from ccl_jax.models.resnet import ResNet
 from ccl_jax.network import Network
 from ccl_jax.training import Objective
+from ccl_jax.training.initial_state import start_state
 from tests.devices.test_parallel import SUITABLE
 from tests.support.methods import ASYNCHRONOUS
 from tests.support.tiny import CLASSES, IMAGE, batch, drawn, spread
@@ -44,7 +45,11 @@ def test_every_method_with_ccl_is_lowered(name):
     graph = graphs.make(SUITABLE.get(name, "ring"), AGENTS, stochastic=method.stochastic)
     weights = () if name in ASYNCHRONOUS else (0.1, 0.1)
     parts = (algorithms.create(name), Network(graph), Objective(CLASSES, *weights))
-    state = training.initial_state.state_shapes(Small(), *parts, IMAGE)
+    model, image = training.as_functional(Small()), jax.ShapeDtypeStruct((1, *IMAGE), jnp.float32)
+    state = jax.eval_shape(
+        lambda variables: start_state(model, *parts, variables, image, jax.random.key(0), False),
+        models.shapes(Small(), IMAGE),
+    )
     for platform, backend in BACKENDS.items():
         step = training.make_step(Small(), *parts, lambda t: jnp.float32(0.1))
         with lowering.compiled_for(backend):

@@ -10,7 +10,7 @@ import pytest
 from flax import linen as nn
 
 import ccl_jax
-from ccl_jax.training import evaluation, metrics
+from ccl_jax.training import metrics
 
 RING = ccl_jax.graphs.make("ring", 2)
 X, Y = np.ones((8, 1), np.float32), np.arange(8) % 2
@@ -92,8 +92,6 @@ def test_a_model_of_nan_has_no_accuracy():
     for step in (linear_step(), linear_step(loss_fn=with_accuracy)):
         assert ccl_jax.evaluate(step, SAYS_ONE, (X, Y))["accuracy"] == 0.5
         assert math.isnan(ccl_jax.evaluate(step, math.nan * SAYS_ONE, (X, Y))["accuracy"])
-    of_images = evaluation._as_totals(np.array([[4.0, 0], [4, 4], [8, 0]]), math.nan, [])
-    assert np.isnan(evaluation.table_row(of_images, [])).all()
 
 
 def test_a_registered_metric_may_reject_one_class(monkeypatch):

@@ -12,7 +12,7 @@ from flax import nnx
 import ccl_jax
 from ccl_jax import algorithms, graphs
 from ccl_jax.data import augment, feeds
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 
 RING = graphs.make("ring", 4)
 CCL = {"lambda_m": 0.1, "lambda_d": 0.1}
@@ -50,16 +50,17 @@ def test_the_library_computes_the_trainers_step(tmp_path):
         **settings,
     )
     prepared = ccl_jax.prepare(config.replace(compile_cache=None))
-    data, expected = prepared.dataset, ImageFitter(prepared).first_state()
+    data, expected = prepared.dataset, Fitter(prepared).first_state()
     images = augment.normalize(jnp.asarray(data.train_images), data.mean, data.std, data.scale)
     variables = {"params": jax.tree.map(lambda x: np.asarray(x)[0], expected.params)}
     model, params, model_state = ccl_jax.from_linen(prepared.model, variables)
     init, step = ccl_jax.make_train_step(model, RING, learning_rate=config.lr, **settings)
     state = init(params, images[:1], model_state)
-    step, step_of_trainer = jax.jit(step), jax.jit(ImageFitter(prepared).make_step())
+    step, step_of_trainer = jax.jit(step), jax.jit(Fitter(prepared).make_step())
+    frozen = prepared.problem.learner.frozen
     for batch in ccl_jax.batches(images, data.train_labels, prepared.data.partition, 128):
         state, metrics = step(state, batch)
-        expected, expected_metrics = step_of_trainer(expected, ccl_jax.Batch(*batch))
+        expected, expected_metrics = step_of_trainer(expected, ccl_jax.Batch(*batch), frozen)
     chex.assert_trees_all_equal((state.params, metrics), (expected.params, expected_metrics))
 
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs import api
 from ccl_jax.sites.images import description, site_images, site_runs
 from tests.support import site_photos
 
@@ -11,7 +11,7 @@ PRIVATE = site_runs.DEFAULTS.replace(dp_epsilon=3, image_size=8)
 
 
 def held_out(config):
-    return {image.tobytes() for image in run_data.load(config).dataset.test_images}
+    return {image.tobytes() for image in api.divide(config).dataset.test_images}
 
 
 def save_arrays(file, chosen=slice(None)):
@@ -34,7 +34,7 @@ def test_removing_an_image_moves_no_other_image(validation, tmp_path):
 
 
 def test_users_stay_with_their_images(tmp_path):
-    data = run_data.load(save_arrays(tmp_path / "every.npz"))
+    data = api.divide(save_arrays(tmp_path / "every.npz"))
     np.testing.assert_array_equal(
         data.dataset.train_images[:, 0, 0, 0], data.groups.astype(int) % 256
     )
@@ -61,8 +61,8 @@ def test_a_given_test_split_is_kept(tmp_path):
 
 def test_too_few_images_for_an_independent_split_are_refused(tmp_path):
     configs = [save_arrays(tmp_path / f"{k}.npz", slice(k, k + 4)) for k in range(0, 40, 4)]
-    with pytest.raises(ValueError, match=r"does not cover the split\. Provide test images"):
-        list(map(run_data.load, configs))
+    with pytest.raises(ValueError, match=r"too few groups to hold out .* separate test examples"):
+        list(map(api.divide, configs))
 
 
 def test_declared_classes_are_all_that_a_site_tells(tmp_path):
@@ -72,7 +72,7 @@ def test_declared_classes_are_all_that_a_site_tells(tmp_path):
     assert description.facts_of(config, dataset)["classes"] == ["red", "blue", "green"]
     names = [dataset.class_names[label] for label in dataset.train_labels]
     assert names == [file.split("/")[-2] for file in dataset.train_origins.files]
-    assert run_data.load(config.replace(data_dir=str(root))).dataset.num_classes == 3
+    assert api.divide(config.replace(data_dir=str(root))).dataset.num_classes == 3
 
 
 @pytest.mark.parametrize(
@@ -81,4 +81,4 @@ def test_declared_classes_are_all_that_a_site_tells(tmp_path):
 def test_invalid_class_names_are_refused(names, message, tmp_path):
     root = site_photos.folders(tmp_path, {"red": 5, "green": 5})
     with pytest.raises(ValueError, match=message):
-        run_data.load(PRIVATE.replace(data_dir=str(root), class_names=names))
+        api.divide(PRIVATE.replace(data_dir=str(root), class_names=names))

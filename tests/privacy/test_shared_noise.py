@@ -45,12 +45,13 @@ def test_the_statement_has_the_epsilon_of_one_share(rate):
     own = dp_accounting.GaussianDpEvent(mechanism.noise_multiplier / 3**0.5)
     accountant = dp_accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
     exact = accountant.compose(dp_accounting.PoissonSampledDpEvent(rate, own), 40).get_epsilon(1e-5)
-    stated = privacy.guarantee_of_task(mechanism, 3.0, 1, 1)
+    terms = privacy.Terms.of_task(protects_groups=False)
+    stated = privacy.guarantee(mechanism, 3.0, terms)
     assert stated.epsilon == 3 and exact <= stated.epsilon_if_all_collude < exact + 0.2
     for text in (stated.statement, mechanism.describe()):
         assert "any 2 other sites together" in text and str(stated.epsilon_if_all_collude) in text
 
-    full = privacy.guarantee_of_task(shared(noise="full"), 3.0, 1, 1)
+    full = privacy.guarantee(shared(noise="full"), 3.0, terms)
     later = privacy.after(stated, full)
     assert later.epsilon == 6 and "relies on its shared noise" in later.statement
     assert later.epsilon_if_all_collude == pytest.approx(stated.epsilon_if_all_collude + 3)

@@ -13,7 +13,7 @@ from scipy import optimize, stats
 import ccl_jax
 from ccl_jax import privacy, tasks
 from ccl_jax.privacy import _accounting
-from ccl_jax.runs.preparation import protection, run_data, sources
+from ccl_jax.runs import api
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites.arrays import _disclosure
 from ccl_jax.sites.arrays._data import SiteData
@@ -49,7 +49,7 @@ def task(registries, tmp_path) -> Callable[..., ccl_jax.Config]:
         def read(data_dir, sum_over_sites):
             x = X - sum_over_sites(X.sum(axis=0)) / 40 if sums else X
             clients = np.arange(len(rows)) % 2
-            return tasks.TaskData((x[rows], Y[rows]), (x, Y), clients, train_groups=groups)
+            return tasks.TaskData((x[rows], Y[rows]), (-x, 1 - Y), clients, train_groups=groups)
 
         settings = {"agents": 2, "epochs": 3, "devices": 1, "quiet": True, "figures": False}
         workdir = str(tmp_path / name)
@@ -82,8 +82,8 @@ def test_repeated_rows_raise_the_stated_epsilon_unless_they_are_declared(task):
 
 def test_repeated_images_raise_the_stated_epsilon():
     config = ccl_jax.Config(agents=2, epochs=3, partition="iid", dp_epsilon=1, dp_sample_rate=1)
-    digits = sources.first_set(config).select(REPEATED)
-    data = protection.with_privacy(config, run_data.load(config, digits))
+    digits = api.read(config).select(REPEATED)
+    data = ccl_jax.prepare(config.replace(devices=1), digits).data
     assert data.guarantee.epsilon == pytest.approx(gaussian_epsilon(data.privacy, 3), abs=0.01)
 
 
@@ -93,7 +93,9 @@ def test_the_bound_for_copies_in_sampled_batches_is_safe():
     parts = (_accounting.Part(8, mechanism.sampling, 4, copies=2),)
     exact = gaussian_epsilon(mechanism, 2)
     assert exact < _accounting.composed_epsilon(parts, 1e-5) < 1.1 * exact
-    stated = privacy.guarantee_of_task(mechanism, 1, agents=1, copies=500)
+    stated = privacy.guarantee(
+        mechanism, 1, privacy.Terms.of_task(protects_groups=False, copies=500)
+    )
     assert not stated.private and "occurs 500 times" in stated.statement
 
 

@@ -258,7 +258,7 @@ def test_a_site_draws_secret_items_for_its_own_agents(config):
     assert run.dataset.mean == (np.mean(IMAGENET_MEAN),)  # Not the mean of the training images.
 
     def item(run):
-        return next(feeding.make_feed(run.data, run.config, here=[1]).epoch(1))
+        return next(feeding.make_feed(run, here=[1]).epoch(1))
 
     secret = privacy.with_secret(run)
     assert secret.privacy.describe().startswith("Training is differentially private")

@@ -15,10 +15,10 @@ from ccl_jax.training.progress import Progress
 @pytest.mark.parametrize("scale", [1e-4, 1e3])
 def test_an_explosion_is_recognised_in_any_unit(registries, scale):
     """Each step multiplies the error by 1 - 2 lr, so 10 steps at 1.5 multiply the loss by 4^10."""
-    examples = (np.ones((8, 1)), np.full(8, scale))
+    x, y = np.ones((8, 1)), np.full(8, scale)
     model = nn.Dense(1, use_bias=False, kernel_init=nn.initializers.zeros)
     register = tasks.register("line", model=model, loss_fn=lambda out, y: (out[:, 0] - y) ** 2)
-    register(lambda _: tasks.TaskData(examples, examples))
+    register(lambda _: tasks.TaskData((x, y), (-x, -y)))  # Other examples with the same loss.
     config = ccl_jax.Config(
         task="line", agents=2, algorithm="dsgd", weight_decay=0, schedule="constant", devices=1
     ).replace(lr=1.5, epochs=10, quiet=True)

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from ccl_jax import algorithms, graphs, training
-from ccl_jax.data.datasets import Dataset
+from ccl_jax.data.dataset import Dataset, DatasetInfo
 from ccl_jax.data.feeds import OnDevice, Shuffler
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import parallel
 from ccl_jax.network import Network
+from ccl_jax.runs.adapters.images.model import Prepare
 from ccl_jax.training import loop, programs
-from ccl_jax.training.evaluation import Evaluation
 from tests.support.tiny import CLASSES, IMAGE, TinyModel
 
 MODEL = TinyModel()
@@ -45,8 +45,8 @@ def split():
 
 
 def evaluation(state):
-    local = np.array([[0.5, 1.0, 0.5], [0.7, 2.0, 0.5]])
-    return Evaluation(local, np.array([[0.8, 0.4, 0.5]]), 0.1, None).summary()
+    local = {"local_accuracy_mean": 0.6, "local_accuracy_min": 0.5, "local_loss_mean": 1.5}
+    return local | {"consensus_accuracy": 0.8, "consensus_loss": 0.4, "consensus_distance": 0.1}
 
 
 @functools.cache
@@ -67,12 +67,14 @@ class Experiment:
         algorithm = algorithms.create("dsgd", weight_decay=0.0)
         objective = objective or training.Objective(CLASSES)
         step = training.make_step(MODEL, algorithm, network, objective, lambda t: lr)
-        self.feed = OnDevice(dataset, Shuffler(split, BATCH, SEED))
-        make_batch = programs.make_image_batch(self.feed, dataset, augmentation)
+        self.feed = OnDevice(
+            dataset.train_images, dataset.train_labels, Shuffler(split, BATCH, SEED)
+        )
+        prepare, agents = Prepare(DatasetInfo.of(dataset), augmentation), jnp.arange(split.agents)
 
         def counted(state, *fed):
             self.traces += 1
-            return step(state, make_batch(state, *fed))
+            return step(state, programs.prepared(self.feed.fetch(*fed), prepare, state, agents))
 
         self.data_step = counted
         # In buffers of its own, which the first step overwrites.

@@ -13,8 +13,7 @@ from ccl_jax.network import Faults, Network, Traffic
 from ccl_jax.network.compression import SIGN
 from ccl_jax.network.traffic import all_reduce_bytes
 from ccl_jax.runs.checkpoints import Checkpoints
-from ccl_jax.training import loop
-from ccl_jax.training.evaluation import Evaluation
+from ccl_jax.training import loop, scores
 from ccl_jax.training.merge import make_merge
 from ccl_jax.training.progress import Progress
 from ccl_jax.training.schedules import AveragingRate
@@ -68,15 +67,17 @@ def test_only_the_end_is_another():
 
 
 def test_each_accuracy_says_whether_it_is_before_the_merge():
-    def evaluation(*by_class):  # On as many images of one class as of the other.
-        by_class = np.array(by_class)
-        local = np.tile(by_class.mean(axis=1, keepdims=True), 3)
-        return Evaluation(local, local[:1], 0.1, by_class).summary(np.array([[10, 0], [10, 30]]))
+    def evaluation(accuracies, on_own_distribution):
+        return scores.over_agents("accuracy", np.array(accuracies)) | {
+            "local_accuracy_std": np.std(accuracies),
+            "local_accuracy_own_distribution": on_own_distribution,
+            "consensus_distance": 0.1,
+        }
 
     models = {
-        "trained": evaluation([0.9, 0.1], [0.2, 0.6]),
-        "gossiped": evaluation([0.8, 0.4], [0.4, 0.8]),
-        "merged": evaluation([0.7, 0.9], [0.7, 0.9]),
+        "trained": evaluation([0.5, 0.4], 0.7),
+        "gossiped": evaluation([0.6, 0.6], 0.75),
+        "merged": evaluation([0.8, 0.8], 0.775),
     }
     four_epochs = Progress(rows=tuple({"local_accuracy_mean": x} for x in (0.1, 0.2, 0.3, 0.4)))
     sent = Traffic(np.array([[8], [8]]), np.array([[1], [1]]))
@@ -95,11 +96,11 @@ def test_each_accuracy_says_whether_it_is_before_the_merge():
             "local_accuracy_min": 0.8,
             "local_accuracy_max": 0.8,
             "local_accuracy_std": 0.0,
-            "local_accuracy_own_distribution": 0.775,  # (0.7 + 0.85) / 2
+            "local_accuracy_own_distribution": 0.775,
             "local_accuracy_mean_before_merge": 0.45,
             "local_accuracy_min_before_merge": 0.4,
             "local_accuracy_max_before_merge": 0.5,
-            "local_accuracy_own_distribution_before_merge": 0.7,  # (0.9 + 0.5) / 2
+            "local_accuracy_own_distribution_before_merge": 0.7,
             "local_accuracy_last5": 0.29,  # (0.1 + 0.2 + 0.3 + 0.4 + 0.45) / 5
             "local_accuracy_after_gossip": 0.6,
         }

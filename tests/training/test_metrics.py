@@ -3,6 +3,7 @@
 import csv
 import json
 import sys
+from unittest import mock
 
 import jax
 import numpy as np
@@ -11,12 +12,12 @@ import pytest
 from ccl_jax import models, trees
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.training import metrics
-from ccl_jax.training.evaluation import Evaluator
 from experiments import compare, extensions
 from experiments.study import command, records
 from tests.support import digits_of_sites, tiny_main
 from tests.support.studies import SMALL
 from tests.support.tiny import IMAGE, spread
+from tests.training.evaluators import evaluation_of, evaluator_of
 from tests.training.test_evaluation import MODEL, dataset
 
 MINE = """
@@ -36,9 +37,10 @@ SHORT = ("--algorithm=dsgd", "--epochs=1", "--devices=1")
 @pytest.fixture(autouse=True)
 def registry(monkeypatch):
     """Empty, and as it was after the test."""
-    monkeypatch.setattr(metrics, "REGISTRY", {})
     monkeypatch.setattr(extensions, "LOADED", [])
     monkeypatch.setattr(sys, "path", sys.path[:])
+    with mock.patch.dict(metrics.REGISTRY, clear=True):
+        yield
 
 
 def register_known():
@@ -58,9 +60,9 @@ def register_known():
 def test_they_are_given_every_test_image_once(plan):
     register_known()
     params = spread(trees.stack(models.init(MODEL, jax.random.key(0), IMAGE)[0], 8), scale=1.0)
-    found = Evaluator(MODEL, dataset(), batch_size=5, plan=plan)(plan.put(params), {})
-    summary = found.summary()
-    assert len(set(found.local[:, 0])) > 1
+    evaluator = evaluator_of(MODEL, dataset(), batch_size=5, plan=plan)
+    summary = evaluation_of(evaluator, 8)((plan.put(params), {}))
+    assert summary["local_accuracy_min"] < summary["local_accuracy_max"]
     for name, known in (("hits", "accuracy"), ("entropy", "loss")):
         assert summary[f"local_{name}_mean"] == pytest.approx(summary[f"local_{known}_mean"])
         assert summary[f"consensus_{name}"] == pytest.approx(summary[f"consensus_{known}"])

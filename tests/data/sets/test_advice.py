@@ -12,8 +12,9 @@ from ccl_jax._core import messages
 from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.file_names import is_image
 from ccl_jax.data.sets.photographs import IMAGENETTE_CLASSES
+from ccl_jax.runs import api
+from ccl_jax.runs.adapters.images import sources
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import sources
 from tests.data.sets import public_layouts
 from tests.data.sets.public_layouts import write
 
@@ -31,7 +32,7 @@ def offers(message):
 
 
 def for_training(flags):
-    return sources.first_set(Config(**{"dataset": "folder-full"} | flags)).notes
+    return api.read(Config(**{"dataset": "folder-full"} | flags)).notes
 
 
 def for_sites(flags):
@@ -252,7 +253,7 @@ def test_the_advice_for_tables_and_lists_works(name, tmp_path):
 def test_the_advice_keeps_the_split_of_lists(name, tmp_path):
     write(tmp_path, *TABLES[name])
     for offer in offers(error_of(for_training, {"data_dir": str(tmp_path)})):
-        dataset = sources.first_set(Config(dataset="folder-full", data_dir=str(tmp_path), **offer))
+        dataset = api.read(Config(dataset="folder-full", data_dir=str(tmp_path), **offer))
         assert not dataset.test.drawn, offer
         assert len(dataset.train_labels) + len(dataset.test_labels) == len(TABLES[name][0])
 
@@ -276,7 +277,7 @@ def test_imagenet_can_be_arranged_by_following_its_errors(tmp_path):
 
     assert f"Unpack ILSVRC2012_devkit_t12.tar.gz in {tmp_path}," in error_of(for_training, flags)
     public_layouts.imagenet_devkit(tmp_path, classes, truth=[8, 3])
-    assert sources.first_set(Config(**flags)).test_labels.tolist() == [2, 7]
+    assert api.read(Config(**flags)).test_labels.tolist() == [2, 7]
 
 
 def imagenette_without_validation(root):

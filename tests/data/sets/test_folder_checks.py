@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from ccl_jax.data.sets import folders
+from ccl_jax.runs import api
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import sources
 from experiments import manifest as manifest_command
 from experiments.site_report import command as site_report
 from tests.data.sets.public_layouts import write
@@ -60,7 +60,7 @@ def test_sites_share_a_test_folder(place, tmp_path):
     assert {path for site in sites.values() for path in site.test.paths} == set(
         root.glob("test/*/*")
     )
-    pooled = sources.first_set(Config(dataset="folder", data_dir=str(root), partition="sites"))
+    pooled = api.read(Config(dataset="folder", data_dir=str(root), partition="sites"))
     assert len(set(pooled.users)) == 3 and len(pooled.test_labels) == 6
 
 

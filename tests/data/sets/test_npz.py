@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 
 from ccl_jax.data import datasets
-from ccl_jax.data.dataset import hold_out, take
 from ccl_jax.data.sets.formats import npz
+from ccl_jax.runs.adapters.images import selection
+from ccl_jax.runs.config import Config
 from tests.support.messages import assert_each_mentions
 
 
@@ -132,7 +133,8 @@ def test_users_stay_with_their_images(tmp_path, users):
     assert dataset.users.tolist() == users.tolist() and dataset.notes == ()
     whose = {image.tobytes(): u for image, u in zip(dataset.train_images, users, strict=True)}
     assert len(whose) == 6
-    for part in (hold_out(dataset, 0.4, seed=1), take(dataset, 4, seed=1)):
+    for config in (Config(validation=0.4, seed=1), Config(train_samples=4, seed=1)):
+        part = selection.select(config, dataset)
         assert 0 < len(part.users) < 6
         for image, user in zip(part.train_images, part.users, strict=True):
             assert whose[image.tobytes()] == user

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from ccl_jax.data import datasets
-from ccl_jax.data.dataset import hold_out
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.folders import Layout, find_several, find_sites
+from ccl_jax.runs import api
+from ccl_jax.runs.adapters.images import selection
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import run_data
 from tests.data import dicom_files
 from tests.data.sets.exports import touch
 from tests.support import site_photos
@@ -258,7 +258,7 @@ def test_people_can_still_be_users(tmp_path):
     config = Config(
         dataset="folder", data_dir=str(tmp_path), partition="users", agents=3, batch_size=2
     )
-    assert len(set(run_data.load(config).dataset.users)) == 3
+    assert len(set(api.divide(config).dataset.users)) == 3
 
 
 def test_other_subfolders_are_groups_on_request(tmp_path):
@@ -308,10 +308,10 @@ def test_streamed_images_and_domains_keep_their_groups(tmp_path):
     for name in "ab":
         listed(tmp_path / name, "label,patient", lambda k: (COLOURS[k // 4 % 2], f"P{k // 4}"))
     streamed = datasets.load("folder-full", tmp_path / "a")
-    remaining = hold_out(streamed, 0.25, seed=0).train_groups
+    remaining = selection.select(Config(validation=0.25, seed=0), streamed).train_groups
     assert np.unique(remaining, return_counts=True)[1].tolist() == [4] * 6
     config = Config(dataset="folder", data_dir=str(tmp_path / "a"), partition="iid", agents=2)
-    joined = run_data.load(config.replace(domain=(f"folder:{tmp_path / 'b'}",))).dataset
+    joined = api.divide(config.replace(domain=(f"folder:{tmp_path / 'b'}",))).dataset
     assert np.unique(joined.train_groups, return_counts=True)[1].tolist() == [4] * 16
 
 

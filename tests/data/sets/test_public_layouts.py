@@ -6,8 +6,8 @@ import pytest
 
 from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.folders import Ambiguous
+from ccl_jax.runs import api
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import sources
 from experiments import manifest as manifest_command
 from experiments.site_report import command as site_report
 from tests.data.sets import public_layouts
@@ -257,7 +257,7 @@ def test_all_commands_share_one_validation(build, tmp_path, capsys, monkeypatch)
     monkeypatch.chdir(tmp_path)
     settings, message = build(tmp_path / "data")
     with pytest.raises(ValueError, match=message):
-        sources.first_set(Config(dataset="folder", data_dir="data", **settings))
+        api.read(Config(dataset="folder", data_dir="data", **settings))
     flags = ["--data_dir=data", *(f"--{name}={value}" for name, value in settings.items())]
     assert manifest_command.main(["manifest", *flags]) == 2
     assert site_report.main(["site_report", *flags, "--model=resnet8"]) == 2

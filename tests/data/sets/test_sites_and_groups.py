@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from ccl_jax.data import datasets, grouped_splits
-from ccl_jax.data.dataset import hold_out
+from ccl_jax.data import datasets, splits
 from ccl_jax.data.sets.folders import Layout, find_sites
+from ccl_jax.runs import api
+from ccl_jax.runs.adapters.images import selection
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import run_data
 from ccl_jax.sites.images import site_classes
 from tests.support import site_photos
 
@@ -29,7 +29,7 @@ def counts(found):
 def test_a_group_stays_on_one_side(column, tmp_path):
     dataset = datasets.load("folder", site_photos.listed(tmp_path, f"{column},label", PATIENTS))
     assert len(dataset.test_labels) == 10 and not shared_groups(dataset)
-    assert not shared_groups(hold_out(dataset, 0.3, seed=0))
+    assert not shared_groups(selection.select(Config(validation=0.3, seed=0), dataset))
     assert any(f"12 groups of the column {column} stays" in note for note in dataset.notes)
 
 
@@ -44,7 +44,7 @@ def test_other_columns_are_groups_only_on_request(tmp_path):
 def test_the_partition_by_sites_uses_a_detected_column(tmp_path):
     rows = [("ab"[k < 15], ("red", "blue")[k % 2]) for k in range(40)]
     root = site_photos.listed(tmp_path, "hospital,label", rows)
-    data = run_data.load(
+    data = api.divide(
         Config(dataset="folder", data_dir=str(root), partition="sites", agents=2, batch_size=2)
     )
     assert sorted([*set(data.dataset.users[own])] for own in data.partition.indices) == [
@@ -61,7 +61,7 @@ def test_an_empty_label_column_is_not_replaced_by_the_site(tmp_path):
 
 def test_folds_are_stratified_and_keep_groups_whole():
     groups = np.repeat(np.arange(20), 3)
-    folds = grouped_splits.assign_folds(groups % 2, groups, 5)
+    folds = splits.folds(groups % 2, groups, 5)
     assert (folds.reshape(20, 3) == folds[::3, None]).all()
     assert np.bincount(2 * folds + groups % 2).tolist() == [6] * 10
 
