@@ -39,7 +39,7 @@ def test_reordered_columns_are_refused_and_renamed_ones_are_reported():
     with pytest.raises(ValueError, match="x_train and x_test have different columns"):
         train(TABLE, LABELS, TABLE[list("dcba")], LABELS)
     with pytest.warns(UserWarning, match="x_train and x_test have different columns"):
-        train(TABLE, LABELS, TABLE.rename(columns=str.upper), LABELS)
+        train(TABLE, LABELS, -TABLE.rename(columns=str.upper), LABELS)
 
 
 def test_a_huge_code_for_missing_values_is_not_blamed_on_the_learning_rate():
@@ -51,4 +51,4 @@ def test_a_huge_code_for_missing_values_is_not_blamed_on_the_learning_rate():
     vectors = VECTORS.copy()
     vectors[50, 1] = 1e30
     with pytest.raises(ValueError, match=r"overflows for a training input with the value 1e\+30"):
-        ccl_jax.train(CONFIG, (vectors, LABELS, VECTORS, LABELS), model=Linear(), save=False)
+        ccl_jax.train(CONFIG, (vectors, LABELS, -VECTORS, LABELS), model=Linear(), save=False)

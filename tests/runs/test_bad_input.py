@@ -6,9 +6,10 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+import ccl_jax
 from ccl_jax import algorithms
 from ccl_jax.devices import hosts
-from ccl_jax.runs import preparation, sweep, trainer
+from ccl_jax.runs import sweep
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.training import loop
 from experiments import cli, digits, fmnist
@@ -234,9 +235,9 @@ def test_a_directory_is_free_again_where_the_first_step_cannot_be_made(error, fr
     mine(algorithms.create("dsgd")._replace(update=fail))
     config = tiny_main.DEFAULTS.replace(algorithm="mine", workdir="run", figures=False, devices=1)
     with pytest.raises(type(error)):
-        trainer.train(config)
+        ccl_jax.train(config)
     assert (here / "run" / "config.json").exists() is not free
-    preparation.prepare(config.replace(resume=not free))
+    ccl_jax.prepare(config.replace(resume=not free))
 
 
 def test_a_work_directory_that_cannot_be_is_refused(here, capsys):

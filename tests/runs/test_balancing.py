@@ -6,7 +6,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax import tasks
-from ccl_jax.runs import trainer
+from ccl_jax.runs.fitting import Fitter
 from tests.combinations import draws
 from tests.tasks import conftest as regression
 
@@ -29,7 +29,7 @@ def config_of(**settings):
 
 def register(loss_fn):
     x = np.random.default_rng(0).normal(size=(128, 3))
-    data = tasks.TaskData((x, x.sum(axis=1)), (x, x.sum(axis=1)))
+    data = tasks.TaskData((x, x.sum(axis=1)), (-x, -x.sum(axis=1)))
     tasks.register("sums", model=regression.Net(), loss_fn=loss_fn)(lambda _: data)
     return {"task": "sums", "partition": "iid"}
 
@@ -47,7 +47,7 @@ def test_the_clock_and_the_samples_follow_the_smaller_batch(is_task, tmp_path):
 
 def test_every_agent_keeps_its_weight_and_a_restart_gets_the_same_batches():
     config = config_of(**IMAGES, **NO_FOLLOWERS)
-    first, second = (trainer.make_fitter(ccl_jax.prepare(config)).feed for _ in "ab")
+    first, second = (Fitter(ccl_jax.prepare(config)).feed for _ in "ab")
     _, batch = first.epoch(2)
     np.testing.assert_array_equal(batch.mask, [[1] * 16] * 3 + [[4] * 4 + [0] * 12])
     jax.tree.map(np.testing.assert_array_equal, next(second.epoch(2, start=1)), batch)

@@ -6,8 +6,8 @@ import numpy as np
 from PIL import Image
 
 from ccl_jax.data.dataset import DatasetInfo
+from ccl_jax.runs.adapters.images.sources import first_set
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation.sources import first_set
 from ccl_jax.sites.images import site_images
 from experiments import shown
 from tests.support import digits_of_sites

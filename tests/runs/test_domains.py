@@ -7,8 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from ccl_jax.runs import sweep
-from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs import api, sweep
 from experiments import cli, digits, imagenette
 from tests.support.messages import assert_each_mentions
 
@@ -70,18 +69,18 @@ def test_agents_see_their_own_domain_only(domains, tmp_path):
         partition="iid",
         seed=3,
     )
-    found = run_data.load(config)
+    found = api.divide(config)
     note, *_ = found.notes
     assert note.startswith(f"{domains}/photo: 16 training and 4 test images (20% of each class")
     shades = [set(found.dataset.train_images[own].ravel()) for own in found.partition.indices]
     assert shades == [{100}, {255}, {100}, {255}, {100}]
     assert len(found.dataset.test_labels) == 2 * 2 + 2 * 2
     # Whatever the seed of the run, the same photos are for testing.
-    other = run_data.load(config.replace(seed=4))
+    other = api.divide(config.replace(seed=4))
     np.testing.assert_array_equal(found.dataset.test_images, other.dataset.test_images)
     # Beside another set, or a folder of one's own, the domains are more.
     own = shutil.copytree(domains / "sketch", tmp_path / "own")
-    more = run_data.load(config.replace(data_dir=str(own)))
+    more = api.divide(config.replace(data_dir=str(own)))
     assert more.report["domain_by_agent"] == [0, 1, 2, 0, 1]
     assert more.report["domains"][0] == f"folder:{own}"
     for wrong, message in (
@@ -106,7 +105,7 @@ def test_agents_see_their_own_domain_only(domains, tmp_path):
         ),
     ):
         with pytest.raises(ValueError, match=message):
-            run_data.load(config.replace(**wrong))
+            api.divide(config.replace(**wrong))
 
 
 def number_sets(root, numbers):
@@ -137,7 +136,7 @@ def beside_the_folder(root, arrays):
 
 def test_classes_of_domains_are_joined_by_name(tmp_path):
     # 10 comes before 2 among folders, and after it among numbers.
-    dataset = run_data.load(number_sets(tmp_path, range(12))).dataset
+    dataset = api.divide(number_sets(tmp_path, range(12))).dataset
     assert dataset.class_names == tuple(map(str, range(12)))
     for images, labels in (
         (dataset.train_images, dataset.train_labels),
@@ -149,12 +148,12 @@ def test_classes_of_domains_are_joined_by_name(tmp_path):
 def test_domains_are_split_by_draws_of_their_own(tmp_path):
     """Agents 0 and 1, 2 and 3 hold two domains: one draw for both would give them the same classes."""
     config = number_sets(tmp_path, range(12)).replace(partition="classes", classes_per_agent=2)
-    found = run_data.load(config.replace(agents=8))
+    found = api.divide(config.replace(agents=8))
     held = [set(found.dataset.train_labels[own]) for own in found.partition.indices]
     assert all(len(classes) == 2 for classes in held)
     assert held[0::2] != held[1::2]
     # The first domain's is the draw that it has alone.
-    alone = run_data.load(config.replace(agents=4, domain=()))
+    alone = api.divide(config.replace(agents=4, domain=()))
     first = [set(alone.dataset.train_labels[own]) for own in alone.partition.indices]
     assert held[0::2] == first
 
@@ -173,7 +172,7 @@ def test_image_files_have_the_size_of_the_set_beside_which_they_are(tmp_path):
             ("labels", np.arange(4) % 2),
         )
     }
-    found = run_data.load(beside_the_folder(tmp_path, arrays))
+    found = api.divide(beside_the_folder(tmp_path, arrays))
     own = found.partition.indices[1][0]
     np.testing.assert_array_equal(found.dataset.train_images[own, ..., 0], shades)
 
@@ -181,10 +180,10 @@ def test_image_files_have_the_size_of_the_set_beside_which_they_are(tmp_path):
 def test_labels_that_leave_classes_out(tmp_path):
     config = number_sets(tmp_path, range(1, 6))
     alone = config.replace(domain=())
-    found = run_data.load(alone)
+    found = api.divide(alone)
     assert found.dataset.num_classes == 6
     assert_each_mentions(found.notes[1:], ("set.npz", "1 of 6 classes (0)", "--renumber_labels"))
-    renumbered = run_data.load(alone.replace(renumber_labels=True))
+    renumbered = api.divide(alone.replace(renumber_labels=True))
     assert renumbered.dataset.num_classes == 5 and renumbered.notes[1:] == ()
     assert renumbered.report["classes"] == ("1", "2", "3", "4", "5")
     np.testing.assert_array_equal(
@@ -192,23 +191,23 @@ def test_labels_that_leave_classes_out(tmp_path):
     )
     # The folder has the classes 1 to 5, which only then are those of the .npz.
     with pytest.raises(ValueError, match="not shared: 0"):
-        run_data.load(config)
-    assert run_data.load(config.replace(renumber_labels=True)).dataset.num_classes == 5
+        api.divide(config)
+    assert api.divide(config.replace(renumber_labels=True)).dataset.num_classes == 5
 
 
 def test_classes_that_no_agent_holds_are_named(tmp_path):
     config = number_sets(tmp_path, range(3)).replace(domain=(), partition="classes")
-    found = run_data.load(config.replace(agents=1, classes_per_agent=2))
+    found = api.divide(config.replace(agents=1, classes_per_agent=2))
     (lost,) = {0, 1, 2} - set(found.dataset.train_labels[found.partition.indices[0]])
     assert_each_mentions(found.notes[1:], ("No agent", f"1 of 3 classes ({lost})"))
-    assert run_data.load(config.replace(agents=2, classes_per_agent=2)).notes[1:] == ()
+    assert api.divide(config.replace(agents=2, classes_per_agent=2)).notes[1:] == ()
 
 
 def test_sites_are_one_flag(domains):
     config = imagenette.DEFAULTS.replace(
         dataset="folder", data_dir=str(domains), partition="sites", agents=2, batch_size=4
     )
-    found = run_data.load(config)
+    found = api.divide(config)
     assert found.dataset.class_names == ("ant", "bee")
     sites = [{*found.dataset.users[own].tolist()} for own in found.partition.indices]
     assert sorted(map(sorted, sites)) == [["photo"], ["sketch"]]

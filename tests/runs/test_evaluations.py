@@ -6,9 +6,9 @@ import json
 import jax
 import pytest
 
-from ccl_jax.runs import preparation
+import ccl_jax
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.image_fitter import ImageFitter
+from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.storage.directory import RunDirectory
 from tests.support import tiny_main
 
@@ -18,8 +18,8 @@ from tests.support import tiny_main
 
 def interval(**settings) -> int:
     config = Config(model="mlp", lr=0.1, devices=1, algorithm="qg-dsgdm-n", **settings)
-    run = preparation.prepare(config.replace(agents=8, batch_size=32))
-    return ImageFitter(run).options.eval_every
+    run = ccl_jax.prepare(config.replace(agents=8, batch_size=32))
+    return Fitter(run).options.eval_every
 
 
 @pytest.mark.parametrize(
@@ -38,15 +38,15 @@ def test_all_methods_are_evaluated_at_the_same_epochs(settings, expected):
 
 @pytest.mark.parametrize("model, steps", [("digits-cnn", 50), ("resnet20", 1)])
 def test_small_steps_run_together(model, steps):
-    run = preparation.prepare(Config(model=model, agents=8, devices=1))
-    assert ImageFitter(run).chunk_steps() == steps
+    run = ccl_jax.prepare(Config(model=model, agents=8, devices=1))
+    assert Fitter(run).chunk_steps() == steps
 
 
 @pytest.mark.parametrize("steps, chunk", [(98, 49), (150, 50), (182, 26), (101, 50), (6, 50)])
 def test_one_program_is_compiled_for_an_epoch_where_its_steps_allow(steps, chunk, monkeypatch):
-    run = preparation.prepare(Config(model="resnet20", agents=8, devices=1, epochs=3))
+    run = ccl_jax.prepare(Config(model="resnet20", agents=8, devices=1, epochs=3))
     monkeypatch.setattr(jax, "default_backend", lambda: "tpu")
-    assert ImageFitter(dataclasses.replace(run, steps=3 * steps)).chunk_steps() == chunk
+    assert Fitter(dataclasses.replace(run, steps=3 * steps)).chunk_steps() == chunk
 
 
 def train(folder, *flags) -> int:

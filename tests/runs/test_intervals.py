@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from ccl_jax.data import grouped_splits
+from ccl_jax.data import splits
 from ccl_jax.runs.reporting.statistics import accuracy_interval, paired_difference
 
 TRIALS = 1000
@@ -68,7 +68,7 @@ def test_coverage_with_models_trained_in_cross_validation():
     """Nearest-mean classifiers on Gaussian classes, whose true accuracy is known in closed form."""
     rng, covered, trials = np.random.default_rng(0), 0, 400
     signs, centre = np.tile([-1, 1], 60), np.full(30, 0.2)
-    folds = grouped_splits.assign_folds((signs > 0).astype(int), np.arange(120), 5)
+    folds = splits.folds((signs > 0).astype(int), np.arange(120), 5)
     for _ in range(trials):
         # Multiplied by its label, every image is drawn around the same centre.
         own, others = rng.normal(centre, 1, (120, 30)), rng.normal(centre, 1, (360, 30))

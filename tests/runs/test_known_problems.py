@@ -2,10 +2,27 @@
 
 import pytest
 
-from ccl_jax import algorithms
+from ccl_jax import prepare
+from ccl_jax.runs import trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import known_problems, make_topology, prepare
+from ccl_jax.runs.preparation import _procedure
+from ccl_jax.runs.preparation.python_objects import Objects
+from ccl_jax.training import known_problems
 from experiments import cifar10, cli
+
+
+def procedure_of(config):
+    """Unlike `prepare`, this needs no data that suit the model."""
+    return _procedure.make_procedure(config, Objects(), _procedure.Facts())
+
+
+def of_settings(config):
+    return list(known_problems.of_settings(procedure_of(config).choices))
+
+
+def of_graph(config):
+    built = procedure_of(config)
+    return known_problems.of_graph(built.choices, built.algorithm, built.network.topology)
 
 
 @pytest.mark.parametrize(
@@ -23,7 +40,7 @@ from experiments import cifar10, cli
     ],
 )
 def test_a_weight_at_which_runs_have_diverged_is_said(chosen, said):
-    notes = known_problems.of(Config(**chosen))
+    notes = of_settings(Config(**chosen))
     assert len(notes) == said
     assert all("lambda_m is" in note and "Use --norm=evonorm" in note for note in notes)
 
@@ -38,12 +55,12 @@ def test_a_weight_at_which_runs_have_diverged_is_said(chosen, said):
         ({"algorithm": "exact-diffusion", "compression": "top-k:0.1"}, True),
         ({"algorithm": "nids", "compression": "top-k:0.1"}, True),
         ({"algorithm": "nids", "compression": "top-k:0.3"}, False),
-        ({"algorithm": "edm", "compression": "int8"}, False),
+        ({"algorithm": "edm", "compression": "int8", "weights": "lazy"}, False),
         ({"algorithm": "led", "compression": "top-k:0.1", "gossip_rate": 0.1}, False),
     ],
 )
 def test_corrections_of_what_top_k_leaves_out_are_said_to_be_unstable(chosen, said):
-    notes = known_problems.of(Config(**{"model": "digits-cnn"} | chosen))
+    notes = of_settings(Config(**{"model": "digits-cnn"} | chosen))
     assert len(notes) == said and all("led or beer" in note for note in notes)
 
 
@@ -59,14 +76,14 @@ def test_corrections_of_what_top_k_leaves_out_are_said_to_be_unstable(chosen, sa
 )
 def test_ccl_with_relayed_models_is_said_to_be_unstable(chosen, said):
     relayed = {"model": "lenet5", "algorithm": "relaysgd", "topology": "chain"}
-    notes = known_problems.of(Config(**relayed | chosen))
+    notes = of_settings(Config(**relayed | chosen))
     assert len(notes) == said
     assert all("with RelaySGD" in note and "at weights of 0.01 or more" in note for note in notes)
 
 
 @pytest.mark.parametrize(("weight_decay", "said"), [(19.0, True), (9.0, False), (None, False)])
 def test_a_weight_decay_that_overshoots_is_said(weight_decay, said):
-    notes = known_problems.of(Config(model="digits-cnn", lr=0.1, weight_decay=weight_decay))
+    notes = of_settings(Config(model="digits-cnn", lr=0.1, weight_decay=weight_decay))
     assert len(notes) == said and all("far below 10." in note for note in notes)
 
 
@@ -85,7 +102,7 @@ def test_a_folder_is_not_replaced_by_the_default_dataset(tmp_path):
     ],
 )
 def test_settings_of_failing_links_without_failures_are_said(chosen, said):
-    notes = known_problems.of(Config(**chosen))
+    notes = of_settings(Config(**chosen))
     assert [
         note.partition(" so ")[2].partition(" will have no effect")[0] for note in notes
     ] == said
@@ -109,8 +126,7 @@ def test_settings_of_failing_links_without_failures_are_said(chosen, said):
 )
 def test_graphs_on_which_a_method_drives_agents_apart_are_said(chosen, said):
     config = Config(**{"algorithm": "qg-dsgdm-n", "agents": 16, "weights": "uniform"} | chosen)
-    algorithm = algorithms.create(config.algorithm, **config.hyperparameters())
-    notes = known_problems.of_graph(config, algorithm, make_topology(config))
+    notes = of_graph(config)
     assert len(notes) == said and all("another algorithm" in note for note in notes)
     # The weights of the one-peer graph are already lazy.
     assert all(("--weights=lazy" in note) == ("one-peer" not in note) for note in notes)
@@ -127,10 +143,7 @@ def test_graphs_on_which_a_method_drives_agents_apart_are_said(chosen, said):
     ],
 )
 def test_an_agent_whose_data_count_more_is_said(chosen, said):
-    config = Config(**{"algorithm": "dsgdm-n", "agents": 16} | chosen)
-    notes = known_problems.of_graph(
-        config, algorithms.create(config.algorithm), make_topology(config)
-    )
+    notes = of_graph(Config(**{"algorithm": "dsgdm-n", "agents": 16} | chosen))
     assert [said in note for note in notes] == ([True] if said else [])
 
 
@@ -146,7 +159,7 @@ def test_an_agent_whose_data_count_more_is_said(chosen, said):
     ],
 )
 def test_problems_of_agents_with_different_data(chosen, remedy):
-    notes = known_problems.of_agents(prepare(Config(**{"agents": 8, "alpha": 0.01} | chosen)))
+    notes = trainer.notes(prepare(Config(**{"agents": 8, "alpha": 0.01} | chosen)))
     assert [remedy in note for note in notes] == ([True] if remedy else [])
 
 

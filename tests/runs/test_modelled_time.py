@@ -11,7 +11,7 @@ import ccl_jax
 from ccl_jax import Config, tasks
 from ccl_jax.runs import _budget
 from ccl_jax.runs.checkpoints import Stopped
-from ccl_jax.runs.preparation import _parts, feeding, python_objects
+from ccl_jax.runs.preparation import _procedure, feeding, python_objects
 from ccl_jax.runs.reporting.console import Reporter
 
 CONFIG = Config(
@@ -28,7 +28,7 @@ def line():
         "line", model=lambda w, x: x @ w, params=x[0], loss_fn=lambda z, y: (z - y) ** 2
     )
     def read(data_dir):
-        return tasks.TaskData((x, x[:, 0]), (x, x[:, 0]))
+        return tasks.TaskData((x, x[:, 0]), (x / 2, x[:, 0] / 2))
 
     yield
     del tasks.REGISTRY["line"]
@@ -152,5 +152,6 @@ def test_unusable_speeds_and_budgets_are_explained(changes, message):
 
 
 def test_sites_refuse_asynchronous_methods():
+    config, at_sites = CONFIG.replace(algorithm="ad-psgd"), _procedure.Facts(sites=True)
     with pytest.raises(ValueError, match="Asynchronous algorithms run only in simulation"):
-        _parts.make_parts(CONFIG.replace(algorithm="ad-psgd"), python_objects.Objects(), sites=True)
+        _procedure.make_procedure(config, python_objects.Objects(), at_sites)

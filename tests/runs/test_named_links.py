@@ -7,7 +7,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax import tasks
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api
 
 NAMES = ["Bern", "Oslo", "São Paulo"]
 SIZES = [8, 24, 16]
@@ -22,7 +22,7 @@ def configure(tmp_path):
 
     @tasks.register("named", model=lambda w, x: x @ w, params=x[0], loss_fn=lambda z, y: z * y)
     def read(data_dir):
-        return tasks.TaskData((x, x[:, 0]), (x, x[:, 0]), np.repeat(names_of_clients, SIZES))
+        return tasks.TaskData((x, x[:, 0]), (-x, x[:, 0]), np.repeat(names_of_clients, SIZES))
 
     def configure(rows, names=NAMES):
         names_of_clients[:] = names
@@ -35,7 +35,7 @@ def configure(tmp_path):
 
 
 def rates_of(config, dataset=None):
-    preparation.building.check_settings(config)
+    api.check_settings(config)
     return ccl_jax.prepare(config, dataset).network.rates
 
 

@@ -15,7 +15,8 @@ from flax import nnx
 import ccl_jax
 from ccl_jax import Config, models
 from ccl_jax.data import datasets
-from ccl_jax.runs.preparation import in_memory, python_objects
+from ccl_jax.runs.adapters.images import in_memory
+from ccl_jax.runs.preparation import python_objects
 from experiments import export, predict
 
 CONFIG = Config(agents=2, partition="iid", epochs=2, devices=1, quiet=True, figures=False)
@@ -79,7 +80,7 @@ def test_objects_train_exactly_like_the_names_that_they_replace(tmp_path):
 def test_an_optax_optimizer_takes_its_own_steps():
     # One agent with one batch per epoch, so the run is Optax's own loop.
     module, optimizer = LinenNet(), optax.adam(optax.linear_schedule(0.1, 0.01, 3))
-    config, data = CONFIG.replace(agents=1, batch_size=160), (VECTORS, LABELS, VECTORS, LABELS)
+    config, data = CONFIG.replace(agents=1, batch_size=160), (VECTORS, LABELS, -VECTORS, LABELS)
     params = ccl_jax.train(config, data, model=module, optimizer=optax.sgd(0.0)).consensus["params"]
     result = ccl_jax.train(config.replace(epochs=3), data, model=module, optimizer=optimizer)
 

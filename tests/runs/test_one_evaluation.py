@@ -8,9 +8,12 @@ from flax import linen as nn
 from sklearn import metrics as sklearn_metrics
 
 import ccl_jax
-from ccl_jax.runs.preparation import in_memory
+from ccl_jax.data import image_readers
+from ccl_jax.runs.adapters.images import in_memory
+from ccl_jax.runs.adapters.images.model import binder
 from ccl_jax.sites.images import scoring
-from ccl_jax.training import evaluation, metrics
+from ccl_jax.training import evaluator, metrics
+from ccl_jax.training.evaluation import Agents, Evaluation
 from tests.support import array_sites, real_sites
 
 INPUTS, CLASSES = 6, 4
@@ -71,15 +74,16 @@ def test_one_model_has_the_same_scores_everywhere(seed, tmp_path, monkeypatch):
     scores = ccl_jax.evaluate(step, init(params, x[:1]), (x, y), batch_size=size, metrics=names)
     assert_scores(scores, expected, expected)
 
-    dataset = in_memory.as_dataset((x, y, x, y))
-    summary = evaluation.Evaluator(Net(), dataset, size)(stacked, {}).summary()
+    _, test = image_readers.examples_of(in_memory.as_dataset((x, y, x, y), separates=False))
+    tested = evaluator.Tested(binder(Net()))
+    on_all = evaluator.Evaluator(tested, (params, {}), (), test, names, size)
+    summary = Evaluation(on_all, (), Agents(range(3)))((stacked, {}))
     assert_scores({name: summary[f"local_{name}_mean"] for name in expected}, expected, expected)
     assert summary["consensus_loss"] == pytest.approx(expected["loss"], rel=1e-5)
 
     # The keys of image sites weight the sites equally.
-    tests = {site: range(rows[0], rows[-1] + 1) for site, rows in enumerate(shards)}
-    evaluator = scoring.Evaluator(Net(), dataset, [1] * len(shards), tests, {1: 2})
-    summary = evaluator(stacked, {})
+    at_each = scoring.SiteEvaluation(on_all, [1] * len(shards), dict(enumerate(shards)), {1: 2})
+    summary = at_each((stacked, {}))
     means = {name: np.nanmean([site[name] for site in at_sites]) for name in expected}
     assert_scores({name: summary[f"local_{name}_mean"] for name in means}, means, means)
     for site, scores in enumerate(at_sites):

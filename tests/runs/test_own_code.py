@@ -106,7 +106,7 @@ def test_a_run_resumes_after_a_comment_but_not_after_an_edit(tmp_path, monkeypat
         return ccl_jax.prepare(config.replace(resume=resume))
 
     def check(run):
-        provenance.check_unchanged(run.directory, run.checksums, run.data)
+        provenance.check_unchanged(run)
 
     run = prepare('NAME = "dsgd"', resume=False)
     run.directory.create(vars(run.config) | {"made_with": provenance.made_with() | run.checksums})

@@ -5,8 +5,8 @@ import json
 import numpy as np
 import pytest
 
+from ccl_jax.runs.adapters.images import own_images
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import own_images
 from tests.support import tiny_main
 
 

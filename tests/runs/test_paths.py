@@ -5,8 +5,9 @@ import os
 import pytest
 from absl import flags
 
+import ccl_jax
 from ccl_jax._core.settings import local_path
-from ccl_jax.runs import checkpoints, trainer
+from ccl_jax.runs import checkpoints
 from ccl_jax.runs.config import Config
 from experiments._support import commands
 from tests.support import tiny_main
@@ -61,7 +62,7 @@ def test_a_place_for_no_checkpoint_is_refused_before_training(tmp_path, monkeypa
     monkeypatch.chdir(latin)
     config = tiny_main.DEFAULTS.replace(algorithm="dsgd", workdir="run")
     with pytest.raises(ValueError, match=r"caf\\udce9/run' is not UTF-8.*`workdir` whose absolute"):
-        trainer.train(config)
+        ccl_jax.train(config)
     assert not (latin / "run" / "checkpoints").exists()
     checkpoints.check_utf8(tmp_path / "caf\N{LATIN SMALL LETTER E WITH ACUTE}")
 

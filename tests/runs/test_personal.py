@@ -9,8 +9,8 @@ import pytest
 from flax import linen as nn
 
 import ccl_jax
+from ccl_jax.runs import api
 from ccl_jax.runs.personal import note_if_memorized
-from ccl_jax.runs.preparation import run_data
 from ccl_jax.runs.reporting.personal import describe, describe_choices
 from experiments import export, predict
 from experiments.study import catalogue, records
@@ -59,7 +59,7 @@ def test_the_scores_of_a_task_equal_those_of_its_predictions(task):
 
 
 def test_the_choice_does_not_see_the_test_images():
-    dataset = run_data.load(IMAGES).dataset
+    dataset = api.divide(IMAGES).dataset
     other = dataclasses.replace(dataset, test_labels=dataset.test_labels[::-1].copy())
     first, second = (ccl_jax.train(IMAGES.replace(personalize=True), x) for x in (dataset, other))
     jax.tree.map(np.testing.assert_array_equal, first.personal.agents, second.personal.agents)
@@ -82,7 +82,7 @@ def test_a_finished_run_gets_the_same_personal_models_later(tmp_path, capsys):
         np.testing.assert_array_equal, ccl_jax.load_run(tmp_path).agents, before.run.agents
     )
 
-    data = run_data.load(config)
+    data = api.divide(config)
     counts, labels = data.report["samples_by_agent_and_class"], data.dataset.test_labels
     is_right = [run.predict(data.dataset.test_images, k).argmax(1) == labels for k in range(4)]
     for key, frequencies in (("own_distribution", counts), ("others", counts.sum(0) - counts)):

@@ -39,7 +39,7 @@ def test_a_run_is_traced_with_its_precision(precision, expected, monkeypatch, tm
     seen = []
     look = lambda *_: seen.append(jax.config.jax_default_matmul_precision) or {}
     monkeypatch.setattr(trainer, "_train", look)
-    trainer.train(RUN.replace(workdir=str(tmp_path / "run"), precision=precision))
+    ccl_jax.train(RUN.replace(workdir=str(tmp_path / "run"), precision=precision))
     assert seen == [expected]
     assert jax.config.jax_default_matmul_precision is None
 

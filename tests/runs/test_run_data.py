@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from ccl_jax.runs import sweep, trainer
+from ccl_jax.runs import api, sweep, trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import feeding, run_data, sources
+from ccl_jax.runs.preparation import feeding
 from experiments import cifar10, cli, digits, imagenet, prepare
 from tests.support import small_files, tiny_main
 from tests.support.messages import assert_each_mentions
@@ -243,26 +243,26 @@ def test_every_kind_of_heterogeneity_at_once(tmp_path):
 def test_epochs_of_hardly_a_step_are_said(tmp_path):
     """1,437 images on 16 agents are 89 each."""
     few = Config(dataset="digits", partition="iid", batch_size=64)
-    assert run_data.load(few).notes == (
+    assert api.divide(few).notes == (
         "an epoch has only 2 steps with batch_size 64; --batch_size=16 gives 6 steps.",
     )
-    assert run_data.load(few.replace(batch_size=32)).notes == ()
+    assert api.divide(few.replace(batch_size=32)).notes == ()
 
 
 @pytest.mark.parametrize("split", ["dirichlet", "dirichlet-clean"])
 def test_a_batch_may_be_larger_than_every_shard(split):
     config = Config(agents=8, partition=split, batch_size=10**9)
-    data = run_data.load(config)
-    (indices,) = feeding.make_feed(data, config).epoch(1)
+    prepared = api.prepare(config)
+    data, (indices,) = prepared.data, feeding.make_feed(prepared).epoch(1)
     assert indices.shape == (8, data.partition.sizes.max())
     assert sorted(indices[indices >= 0]) == sorted(np.concatenate(data.partition.indices))
     assert "an epoch has only 1 step" in data.notes[0]
 
 
 def test_a_batch_size_of_0_fits_the_data():
-    usual = run_data.load(Config(dataset="digits", partition="iid", batch_size=0))
+    usual = api.divide(Config(dataset="digits", partition="iid", batch_size=0))
     assert (usual.batch_size, usual.notes) == (32, ())
-    few = run_data.load(Config(dataset="digits", partition="iid", batch_size=0, agents=100))
+    few = api.divide(Config(dataset="digits", partition="iid", batch_size=0, agents=100))
     assert few.batch_size == 2
     assert few.notes == ("batch_size is 2, because the largest agent has only 15 samples.",)
 
@@ -339,4 +339,4 @@ def test_images_that_are_not_in_folders_of_sites(tmp_path):
         Image.new("L", (8, 8)).save(tmp_path / name / "0.png")
     config = Config(dataset="folder", data_dir=str(tmp_path), partition="sites")
     with pytest.raises(ValueError, match="--partition=sites found no sites in"):
-        sources.first_set(config)
+        api.read(config)

@@ -11,8 +11,9 @@ import pytest
 import ccl_jax
 from ccl_jax.data import datasets
 from ccl_jax.runs import sweep
+from ccl_jax.runs.adapters.images.figures import guessing_since
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.runs.summary import guessing_since, seeds_table
+from ccl_jax.runs.summary import seeds_table
 from ccl_jax.training.divergence import Diverged
 from experiments import compare
 from tests.support import tiny_main

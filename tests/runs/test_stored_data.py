@@ -9,8 +9,10 @@ import pytest
 from PIL import Image
 
 import ccl_jax
-from ccl_jax.runs.preparation import provenance, stored_data
-from ccl_jax.runs.trainer import make_fitter
+from ccl_jax.runs import results
+from ccl_jax.runs.adapters import images
+from ccl_jax.runs.adapters.images import stored_data
+from ccl_jax.runs.preparation import provenance
 from experiments import predict
 
 PLAIN = [f"{'ab'[k % 2]}/{k:02}.png" for k in range(20)]
@@ -36,20 +38,20 @@ def start(tmp_path):
             made_with["data"].pop("sampled_images", None)
         run.directory.create(vars(run.config) | {"made_with": made_with})
         if format == 9:
-            make_fitter(run).write_data()
+            results.write_data(run)
         return run
 
     return start
 
 
 def resume(run, **changes):
-    resumed = ccl_jax.prepare(run.config.replace(resume=True, **changes))
-    provenance.check_unchanged(resumed.directory, resumed.checksums, resumed.data)
+    provenance.check_unchanged(ccl_jax.prepare(run.config.replace(resume=True, **changes)))
 
 
 def check_test_set(run):
-    data = stored_data.load(run.config, run.directory)
-    stored_data.check_test_set(run.config, run.directory, data.dataset, data)
+    problem, data = images.divide(run.config)
+    has_same_split = provenance.has_same_split(run.directory, problem, data)
+    stored_data.check_test_set(run.config, run.directory, data.dataset, has_same_split)
 
 
 @pytest.mark.parametrize("dataset", ["folder", "folder-full"])

@@ -2,7 +2,8 @@
 
 import pytest
 
-from ccl_jax.runs import preparation, trainer
+import ccl_jax
+from ccl_jax.runs import trainer
 from ccl_jax.training import loop
 from tests.runs.test_trackers import train
 from tests.support import tiny_main
@@ -28,7 +29,7 @@ def test_a_run_that_goes_back_shows_every_step_once(tmp_path, monkeypatch):
     config = tiny_main.DEFAULTS.replace(
         algorithm="dsgd", epochs=3, on_divergence="rollback", checkpoint_every=2, tensorboard=True
     )
-    run = preparation.prepare(config.replace(workdir=str(tmp_path / "run")))
+    run = ccl_jax.prepare(config.replace(workdir=str(tmp_path / "run")))
     fit, attempts = loop.fit, []
 
     def diverging(*args, start, on_epoch, **options):

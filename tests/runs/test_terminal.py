@@ -16,7 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from ccl_jax.runs import preparation, trainer
+import ccl_jax
+from ccl_jax.runs import trainer
 from ccl_jax.runs.reporting import console
 from experiments import cli
 from experiments._support import commands
@@ -69,7 +70,7 @@ def test_training_in_a_script_needs_no_stderr(stream, deaf, tmp_path, monkeypatc
     config = tiny_main.DEFAULTS.replace(
         algorithm="dsgd", agents=2, epochs=1, workdir=str(tmp_path / "run"), progress=True
     )
-    run = preparation.prepare(config)
+    run = ccl_jax.prepare(config)
     monkeypatch.setattr(sys, "stderr", {"none": None, "closed": closed, "deaf": deaf}[stream])
     assert trainer.execute(run)["epochs"] == 1
     assert sys.stderr is {"none": None, "closed": closed, "deaf": deaf}[stream]

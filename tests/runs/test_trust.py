@@ -17,7 +17,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
 
-from ccl_jax.runs import preparation, trainer
+import ccl_jax
+from ccl_jax.runs import trainer
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.preparation import _workdir, provenance
 from ccl_jax.runs.storage import directory
@@ -54,7 +55,7 @@ def finished(tmp_path_factory):
     here = os.getcwd()
     os.chdir(top)
     try:
-        run = preparation.prepare(CONFIG.replace(workdir=str(top / "a" / "run")))
+        run = ccl_jax.prepare(CONFIG.replace(workdir=str(top / "a" / "run")))
         assert not any(top.iterdir())  # preparing writes nothing
         summary = trainer.execute(run)
     finally:
@@ -65,7 +66,7 @@ def finished(tmp_path_factory):
 def test_two_runs_with_one_seed_are_equal_to_the_bit(finished, tmp_path):
     _, first, _ = finished
     plain = CONFIG.replace(figures=False)
-    second = preparation.prepare(plain.replace(workdir=str(tmp_path / "run")))
+    second = ccl_jax.prepare(plain.replace(workdir=str(tmp_path / "run")))
     trainer.execute(second)
     assert without_seconds(second.directory) == without_seconds(first.directory)
     a, b = arrays(first.directory), arrays(second.directory)
@@ -148,14 +149,14 @@ def test_resuming_on_other_devices_agrees_to_rounding(tmp_path):
     finals = []
     for name, devices in (("whole", 2), ("moved", 1)):
         here = config.replace(workdir=str(tmp_path / name), devices=2, checkpoint_every=1)
-        run = preparation.prepare(here)
+        run = ccl_jax.prepare(here)
         trainer.execute(run)
         if name == "moved":
             saved = run.directory.checkpoints
             newest = max(Checkpoints(saved).steps())
             shutil.rmtree(saved / str(newest))
             (run.directory.path / "summary.json").unlink()
-            trainer.execute(preparation.prepare(here.replace(devices=devices, resume=True)))
+            trainer.execute(ccl_jax.prepare(here.replace(devices=devices, resume=True)))
         finals.append(arrays(run.directory))
     for name in finals[0]:
         np.testing.assert_allclose(finals[0][name], finals[1][name], rtol=1e-5, atol=1e-5)
@@ -165,11 +166,11 @@ def test_a_process_that_does_not_see_the_directory_reports_that(tmp_path, monkey
     monkeypatch.setattr(trainer.hosts, "is_first", lambda: False)
     monkeypatch.setattr(provenance, "made_with", dict)
     monkeypatch.setattr(trainer.object_checksums, "of", lambda _: {})
+    monkeypatch.setattr(trainer.object_checksums, "of_own_model", lambda _: {})
     monkeypatch.setattr(provenance, "agree", lambda *_: None)
     run = types.SimpleNamespace(
         config=CONFIG.replace(workdir=str(tmp_path / "run")),
         checksums={},
-        task=None,
         directory=directory.RunDirectory(tmp_path / "run"),
     )
     with pytest.raises(ValueError, match="all hosts share"), contextlib.ExitStack() as stack:
@@ -216,7 +217,7 @@ def at_noon(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_runs_of_one_second_have_directories_of_their_own(at_noon):
-    runs = [preparation.prepare(CONFIG.replace(seed=seed, epochs=1)) for seed in (4, 5, 6)]
+    runs = [ccl_jax.prepare(CONFIG.replace(seed=seed, epochs=1)) for seed in (4, 5, 6)]
     assert not Path("runs").exists()  # preparing writes nothing
     for run in runs:
         trainer.execute(run)
@@ -277,7 +278,7 @@ def test_resuming_under_other_settings_of_jax_is_said(finished, tmp_path, capsys
 def test_rollback_goes_on_with_a_lower_rate_and_gives_up_in_the_end(tmp_path, capsys):
     """A learning rate of 1e36 overflows, as does a tenth of it, three times over."""
     config = CONFIG.replace(lr=1e36, on_divergence="rollback", epochs=1, schedule="constant")
-    run = preparation.prepare(config.replace(workdir=str(tmp_path / "run")))
+    run = ccl_jax.prepare(config.replace(workdir=str(tmp_path / "run")))
     with pytest.raises(loop.Diverged, match="agent"):
         trainer.execute(run)
     said = capsys.readouterr().err
@@ -290,7 +291,7 @@ def test_rollback_goes_on_with_a_lower_rate_and_gives_up_in_the_end(tmp_path, ca
 def test_a_checkpoint_that_diverges_again_is_left_for_the_one_before(tmp_path, monkeypatch):
     """As where the parameters are finite still, but no learning rate leads on from them."""
     config = CONFIG.replace(on_divergence="rollback", epochs=3, checkpoint_every=1, keep=3)
-    run = preparation.prepare(config.replace(workdir=str(tmp_path / "run")))
+    run = ccl_jax.prepare(config.replace(workdir=str(tmp_path / "run")))
     fit, started = loop.fit, []
 
     def failing(*args, start, **options):

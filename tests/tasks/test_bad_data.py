@@ -11,6 +11,7 @@ from flax import linen as nn
 
 import ccl_jax
 from ccl_jax import tasks
+from ccl_jax.runs import trainer
 from ccl_jax.tasks import _bad_examples
 from ccl_jax.training.divergence import Diverged
 
@@ -29,8 +30,8 @@ def mixed_loss(logits, targets):
     return entropy + (logits[:, 0] - jnp.log(jnp.abs(targets["change"]))) ** 2
 
 
-def columns():
-    rng = np.random.default_rng(0)
+def columns(seed):
+    rng = np.random.default_rng(seed)
     return {
         "tokens": rng.integers(10, size=(SIZE, 2)),
         "class": rng.integers(3, size=SIZE),
@@ -54,7 +55,7 @@ class Source:
 
 
 def tagging_task(register, column, value, split="train", wrap=tuple, weights=()):
-    tables = {"train": columns(), "test": columns()}
+    tables = {"train": columns(0), "test": columns(1)}
     tables[split][column][ROW] = value
     train, test = (wrap((*as_examples(table), *weights)) for table in tables.values())
     data = tasks.TaskData(train, test, CLIENTS, CLIENTS)
@@ -106,7 +107,7 @@ def test_an_example_of_weight_0_is_named_only_if_it_breaks_the_gradient(register
 
 def test_a_run_that_skips_bad_steps_is_only_told(register):
     run = ccl_jax.prepare(tagging_task(register, "class", 3).replace(on_divergence="skip"))
-    assert "on row 77 of train" in run.task.notes[0]
+    assert "on row 77 of train" in trainer.notes(run)[0]
 
 
 def good_task(register, x, y, **arguments):

@@ -13,14 +13,14 @@ from flax import nnx
 
 import ccl_jax
 from ccl_jax import tasks
-from ccl_jax.runs import trainer
-from ccl_jax.runs.preparation import task_data
+from ccl_jax.runs import api, trainer
 from experiments import cli, export, predict, train
 from tests.tasks.conftest import make_data
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(60, 3))
 Y = X.argmax(axis=1)
+X_TEST = 2 * X  # It has the same labels.
 CLIENTS = np.repeat(["a", "b"], [40, 20])
 GROUPS = np.arange(60) // 4
 
@@ -55,9 +55,9 @@ def test_a_classifier_may_return_only_its_logits(classifier):
         return np.mean(logits.argmax(axis=1) == 0)
 
     metric = ccl_jax.Metric("share", share_of_class_0, higher_is_better=True)
-    config = classifier(test=(X, Y), metrics=["accuracy", "auc", metric])
+    config = classifier(test=(X_TEST, Y), metrics=["accuracy", "auc", metric])
     result = ccl_jax.train(config.replace(epochs=20), save=False)
-    predicted = result.predict(X).argmax(axis=1)
+    predicted = result.predict(X_TEST).argmax(axis=1)
     assert result["consensus_accuracy"] == pytest.approx(np.mean(predicted == Y))
     assert result["consensus_accuracy"] > 0.85
     assert result["consensus_share"] == pytest.approx(np.mean(predicted == 0))
@@ -69,27 +69,27 @@ def test_no_split_divides_a_group(classifier):
     config = classifier(
         train_groups=np.where(GROUPS == 12, 0, GROUPS)
     )  # Both clients have group 0.
-    test = ccl_jax.prepare(config).task.dataset.test
+    test = ccl_jax.prepare(config).dataset.test
     for seed in range(5):
-        dataset = ccl_jax.prepare(config.replace(validation=0.4, seed=seed)).task.dataset
+        dataset = ccl_jax.prepare(config.replace(validation=0.4, seed=seed)).dataset
         parts = [set(split.groups) for split in (dataset.train, dataset.test, test)]
         assert all(parts) and sum(map(len, parts)) == len(set().union(*parts)) == 14
 
 
 def test_validation_uses_the_examples_of_the_task(classifier):
-    config = classifier(test=(X[:9], Y[:9]), validation=(-X[:7], Y[:7]))
+    config = classifier(test=(X_TEST[:9], Y[:9]), validation=(-X[:7], Y[:7]))
     result = ccl_jax.train(config.replace(validation=0.2), save=False)
     log_probabilities = np.asarray(jax.nn.log_softmax(result.predict(-X[:7])))
     assert result["consensus_loss"] == pytest.approx(
         -log_probabilities[np.arange(7), Y[:7]].mean(), 1e-5
     )
     assert (result["samples_per_agent_min"], result["samples_per_agent_max"]) == (20, 40)
-    assert ccl_jax.prepare(config).test_size == 9
+    assert ccl_jax.prepare(config).problem.test.size == 9
 
 
 @pytest.mark.parametrize("groups", [None, GROUPS])
 def test_a_private_task_takes_the_steps_of_the_library(groups, classifier):
-    config = classifier(test=(X, Y), train_groups=groups)
+    config = classifier(test=(X_TEST, Y), train_groups=groups)
     config = config.replace(dp_epsilon=2, dp_secret=False, dp_sample_rate=0.5, schedule="constant")
     run, result = ccl_jax.prepare(config), ccl_jax.train(config, save=False)
     assert run.privacy.dataset_size == (40 if groups is None else 10)
@@ -110,7 +110,7 @@ def test_no_group_influences_which_others_a_private_run_holds_out(register):
     def training_rows(kept):
         data = tasks.TaskData((X[kept], Y[kept]), train_groups=kept // 2)
         config = register(data).replace(dp_epsilon=2, validation=0.3)
-        return set(kept[task_data.select(config, tasks.load(tasks.get("toy"), None)).train.rows])
+        return set(kept[api.read(config).select(config.split_rules()).train.rows])
 
     everything = training_rows(np.arange(60))
     assert 20 < len(everything) < 48  # The mean is 60 * 0.8 * 0.7.
@@ -123,7 +123,7 @@ def test_a_label_changes_no_size_and_one_example_of_a_private_split(register):
     def training_rows(changed):
         labels = np.where(np.arange(60) == changed, Y[:60] == 0, Y[:60])
         config = register(tasks.TaskData((X[:60], labels))).replace(dp_epsilon=2, validation=0.25)
-        return set(task_data.select(config, tasks.load(tasks.get("toy"), None)).train.rows)
+        return set(api.read(config).select(config.split_rules()).train.rows)
 
     before = training_rows(None)
     for changed in range(20):

@@ -14,7 +14,7 @@ from tests.released import frozen_task
 from tests.released.test_runs import unpack
 
 TABLE = np.random.default_rng(0).normal(size=(4096, 8)).astype(np.float32)
-TOKENS = np.random.default_rng(1).integers(len(TABLE), size=96).astype(np.int32)
+TOKENS = np.random.default_rng(1).permutation(len(TABLE))[:128].astype(np.int32)
 LABELS = (TABLE[TOKENS, 0] > 0).astype(int)
 HEAD = np.zeros((8, 2), np.float32)
 
@@ -39,7 +39,7 @@ def of_features(params, features):
 
 
 def define(register, model, inputs=TOKENS, **arguments):
-    data = tasks.TaskData((inputs, LABELS), (inputs[:32], LABELS[:32]), np.arange(96) % 4)
+    data = tasks.TaskData((inputs[:96], LABELS[:96]), (inputs[96:], LABELS[96:]), np.arange(96) % 4)
     arguments = {"params": {"head": HEAD}, "loss_fn": None, "metrics": ()} | arguments
     return register(data, model=model, **arguments).replace(algorithm="dsgd")
 

@@ -11,6 +11,7 @@ from sklearn.metrics import balanced_accuracy_score, roc_auc_score
 
 import ccl_jax
 from ccl_jax import tasks
+from ccl_jax.training.evaluation import sample_of_agents
 from tests.tasks.conftest import make_data
 
 # The models compute in float32, and the expected values in float64.
@@ -73,11 +74,13 @@ def test_forty_sizes_of_clients_share_a_few_executables(register, loss_fn):
     data, models = unequal_clients(40), random_models(40)
     metrics = [ccl_jax.Metric("bias", higher_is_better=False)] * (loss_fn is with_batch_mean)
     config = linear_task(register, data, 40, loss_fn=loss_fn, metrics=metrics, eval_batch_size=40)
-    with compilations() as before_training:
-        evaluator = ccl_jax.prepare(config).task.evaluator
+    with compilations() as at_first:
+        evaluation = ccl_jax.prepare(config).evaluation
+        evaluation((-models, {}))
     with compilations() as later:
-        recorded, by_client = evaluator((models, {})), evaluator.by_client((models, {}))
-    assert len(before_training) < 20 and not later
+        recorded = evaluation((models, {}))
+        by_client = evaluation.by_client(evaluation.final((models, {})))
+    assert len(at_first) < 25 and not later
 
     x, y = data.test
     errors = [(x @ models[k] - y)[data.test_clients == k] for k in range(40)]
@@ -95,7 +98,7 @@ def test_a_loss_that_compares_examples_without_a_mask_sees_no_padding(register):
     data, models = unequal_clients(3), random_models(3)
     run = ccl_jax.prepare(linear_task(register, data, 3, loss_fn=centred))
     x, y = (values[data.test_clients == 2] for values in data.test)
-    found = run.task.evaluator.by_client((models, {}))[2]["loss"]
+    found = run.evaluation.by_client(run.evaluation.final((models, {})))[2]["loss"]
     assert found == pytest.approx(centred(x @ models[2], y).mean(), **CLOSE)
 
 
@@ -103,7 +106,7 @@ def test_a_model_with_a_fixed_batch_size_is_evaluated_on_small_clients(register)
     data, models = unequal_clients(4), random_models(4)
     loss_fn = lambda outputs, targets: jnp.eye(3) @ squared_error(outputs, targets)
     config = linear_task(register, data, 4, loss_fn=loss_fn, eval_batch_size=3)
-    recorded = ccl_jax.prepare(config).task.evaluator((models, {}))
+    recorded = ccl_jax.prepare(config).evaluation((models, {}))
     losses = squared_error(data.test[0] @ models.mean(axis=0), data.test[1])
     assert recorded["consensus_loss"] == pytest.approx(losses.mean(), **CLOSE)
 
@@ -121,7 +124,7 @@ def test_a_small_test_set_is_not_read_again_for_each_model(register):
 
     run = ccl_jax.prepare(linear_task(register, data._replace(test=Source()), 12))
     reads.clear()
-    run.task.evaluator((random_models(12), {}))
+    run.evaluation((random_models(12), {}))
     assert len(reads) < 2 * len(Source())
 
 
@@ -129,9 +132,7 @@ def test_the_state_of_a_model_may_hold_a_random_key(register):
     model = ccl_jax.FunctionalModel(lambda w, state, x, key: (x @ w, state), lambda w, _, x: x @ w)
     data, state = unequal_clients(3), {"key": jax.random.key(0)}
     run = ccl_jax.prepare(linear_task(register, data, 3, model=model, model_state=state))
-    assert run.task.evaluator.untrained["loss"] == pytest.approx(
-        np.mean(data.test[1] ** 2), **CLOSE
-    )
+    assert run.untrained_loss == pytest.approx(np.mean(data.test[1] ** 2), **CLOSE)
 
 
 def test_local_values_cover_a_stated_sample_of_many_agents(register, tmp_path, capsys):
@@ -147,23 +148,23 @@ def test_local_values_cover_a_stated_sample_of_many_agents(register, tmp_path, c
     assert result["local_loss_mean"] == pytest.approx(losses[sample].mean(), **CLOSE)
     assert result["local_loss_max"] == pytest.approx(losses[sample].max(), **CLOSE)
 
-    def evaluator_of(**changes):
-        return ccl_jax.prepare(config.replace(**changes)).task.evaluator
+    def evaluation_of(**changes):
+        return ccl_jax.prepare(config.replace(**changes)).evaluation
 
-    assert evaluator_of(workdir=None, algorithm="dsgd", batch_size=2).local_agents == sample
-    recorded = evaluator_of(workdir=None, eval_all_agents=True)((models, {}))
+    assert evaluation_of(workdir=None, algorithm="dsgd", batch_size=2).agents.tested == sample
+    recorded = evaluation_of(workdir=None, eval_all_agents=True)((models, {}))
     assert recorded["local_loss_mean"] == pytest.approx(losses.mean(), **CLOSE)
 
 
 def test_the_sample_is_unbiased_and_does_not_grow_with_the_agents():
     def sample(agents, test_size, seed=0):
-        return tasks.sample_of_agents(np.full(agents, 80), test_size, seed)
+        return sample_of_agents(np.full(agents, 80), test_size, seed)
 
     assert [len(sample(agents, 20 * agents)) for agents in (32, 139, 1400)] == [32, 9, 9]
     assert len(sample(139, test_size=100)) == 139
 
     sizes = np.arange(50)[::-1] + 1
-    samples = np.array([tasks.sample_of_agents(sizes, 1000, seed) for seed in range(2000)])
+    samples = np.array([sample_of_agents(sizes, 1000, seed) for seed in range(2000)])
     # The standard error of each frequency is 0.008.
     np.testing.assert_allclose(np.bincount(samples.ravel()) / 2000, 8 / 50, atol=0.035)
     assert np.diff(samples).max() == 7  # Every sample has small and large agents.
@@ -181,7 +182,7 @@ def test_class_metrics_are_exact_for_all_keys(register):
     metrics = ["auc", "balanced_accuracy"]
     config = linear_task(register, data, 12, loss_fn=loss_fn, metrics=metrics, eval_batch_size=8)
     models = 1e-5 * random_models(12)  # All scores would share one or two bins of a histogram.
-    recorded = ccl_jax.prepare(config).task.evaluator((models, {}))
+    recorded = ccl_jax.prepare(config).evaluation((models, {}))
 
     (x, y), clients = data.test, data.test_clients
     own, shared = (x * models[clients]).sum(axis=1), x @ models.mean(axis=0)

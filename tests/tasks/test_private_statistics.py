@@ -17,6 +17,7 @@ library = pytest.importorskip("dp_accounting")
 
 X = np.random.default_rng(0).normal([5400, 13], [900, 2], size=(3000, 2))
 Y = (X[:, 0] > 6100).astype(int)
+TEST = (X + 0.5, Y)
 # The noise of one statistic at epsilon 3.
 NOISE = library.get_sigma_gaussian(3, 1e-5) / 0.05**0.5
 
@@ -29,7 +30,7 @@ def register(groups=None):
     @tasks.register("clinic", model=nn.Dense(2), preprocess=centred)
     def read(data_dir, mean_over_sites):
         mean = mean_over_sites(X, 0, [9000, 30])
-        return tasks.TaskData((X, Y), (X, Y), train_groups=groups, preprocessing={"mean": mean})
+        return tasks.TaskData((X, Y), TEST, train_groups=groups, preprocessing={"mean": mean})
 
     quietly = {"devices": 1, "quiet": True, "figures": False}
     return ccl_jax.Config(
@@ -104,8 +105,8 @@ def test_one_budget_covers_the_statistics_also_after_a_restart(registries, tmp_p
     weights = json.loads((tmp_path / "summary.json").read_text())["class_weights"]
     assert list(again.objective.class_weights) == weights != list(run.objective.class_weights)
     np.testing.assert_allclose(weights, 1500 / np.bincount(Y), rtol=0.1)
-    mean = again.task.dataset.preprocessing["mean"]
-    assert mean != run.task.dataset.preprocessing["mean"] and first.privacy.private
+    mean = again.dataset.preprocessing["mean"]
+    assert mean != run.dataset.preprocessing["mean"] and first.privacy.private
     np.testing.assert_allclose(mean, X.mean(axis=0), rtol=0.05)
 
     assert export.main(["export", f"--run={tmp_path}", "--format=npz"]) == 0
@@ -134,7 +135,7 @@ def test_a_value_that_is_derived_from_a_noisy_mean_is_not_private(registries):
     def read(data_dir, mean_over_sites):
         mean = mean_over_sites(X, 0, [9000, 30])
         std = np.sqrt(np.mean((X - mean) ** 2, axis=0))
-        return tasks.TaskData((X, Y), (X, Y), preprocessing={"mean": mean, "std": std})
+        return tasks.TaskData((X, Y), TEST, preprocessing={"mean": mean, "std": std})
 
     stated = ccl_jax.prepare(config.replace(task="scaled")).data.guarantee
     assert not stated.private and "preprocessing['std'] is not an unchanged" in stated.statement

@@ -10,7 +10,7 @@ from sklearn.metrics import roc_auc_score
 
 import ccl_jax
 from ccl_jax.privacy._guarantee import EXAMPLE, GROUP
-from ccl_jax.runs.preparation import sources, task_data
+from ccl_jax.runs import api
 from ccl_jax.tasks.tabular import new_rows
 from experiments import export
 from tests.tasks.test_tabular import patients, read, saved, settings
@@ -34,7 +34,7 @@ def test_the_refusal_without_a_schema_shows_a_valid_one(tmp_path):
         settings(tmp_path, dp_epsilon=3)
     table = patients().rename(columns={"ill": "disease"}).assign(**{"blood group": "A"})
     example = str(error.value).split("\n\n")[1]
-    dataset = sources.read_task(private(tmp_path, table, example, label_column="disease"))
+    dataset = api.read(private(tmp_path, table, example, label_column="disease"))
     assert dataset.preprocessing["numeric"][0]["mean"] == 59
 
 
@@ -62,12 +62,12 @@ def test_the_refusal_without_a_schema_shows_a_valid_one(tmp_path):
 )
 def test_a_wrong_schema_is_refused(tmp_path, old, new, message):
     with pytest.raises(ValueError, match=message):
-        sources.read_task(private(tmp_path, patients(), SCHEMA.replace(old, new)))
+        api.read(private(tmp_path, patients(), SCHEMA.replace(old, new)))
 
 
 def training_rows(folder, table):
     config = private(folder, table, validation=0.25)
-    dataset = task_data.select(config, sources.read_task(config))
+    dataset = api.read(config).select(config.split_rules())
     inputs, labels = dataset.train.take(np.arange(dataset.train.size))
     rows = np.column_stack([inputs["numbers"], inputs["categories"], labels])
     return collections.Counter(map(tuple, rows.tolist())), dataset.preprocessing
@@ -100,7 +100,7 @@ def test_each_number_is_read_without_the_others(tmp_path):
     def markers(texts, separator):
         config = private(tmp_path, patients(5))
         saved(patients(5).assign(marker=texts, patient_id=None), tmp_path / "t.csv", sep=separator)
-        dataset = sources.read_task(config)
+        dataset = api.read(config)
         return sorted(x for y in (dataset.train, dataset.test) for x in numbers_of(y))
 
     def numbers_of(split):
@@ -115,7 +115,8 @@ def test_each_number_is_read_without_the_others(tmp_path):
 
 
 def test_the_statement_tells_whether_rows_or_patients_are_protected(tmp_path):
-    table = pd.concat([patients(40)] * 2).rename(columns={"patient_id": "code"}).assign(site="a")
+    visits = [patients(40).assign(marker=marker) for marker in (1, 2)]
+    table = pd.concat(visits).rename(columns={"patient_id": "code"}).assign(site="a")
     table.iloc[1::2, -1] = "b"
     by_row = ccl_jax.prepare(private(tmp_path, table, site_column="site"))
     assert by_row.privacy.group_size is None and by_row.data.guarantee[:2] == (True, 3)
@@ -130,12 +131,12 @@ def test_the_statement_tells_whether_rows_or_patients_are_protected(tmp_path):
 def test_only_filled_cells_count_as_outside_the_schema_and_a_numeric_label_does(tmp_path):
     table = patients().assign(marker=[1, 1, 9] + [np.nan] * 117, ill=50.5)
     schema = SCHEMA.replace('["no", "yes"]', "{ min = 0, max = 60 }")
-    assert sources.read_task(private(tmp_path, table, schema)).regression
+    assert api.read(private(tmp_path, table, schema)).regression
     table.loc[0, "marker"] = 9
     with pytest.raises(ValueError, match=r"column marker .* outside the schema"):
-        sources.read_task(private(tmp_path, table, schema))
+        api.read(private(tmp_path, table, schema))
     with pytest.raises(ValueError, match=r"column ill .* outside the schema"):
-        sources.read_task(private(tmp_path, table.assign(ill=61), schema))
+        api.read(private(tmp_path, table.assign(ill=61), schema))
 
 
 def test_a_detected_patient_is_one_person_at_all_sites(tmp_path):

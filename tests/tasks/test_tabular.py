@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 
 import ccl_jax
-from ccl_jax.runs.preparation import sources
+from ccl_jax.runs import api
 from ccl_jax.tasks.tabular import Preprocessing, encoding, files, model
 
 
@@ -28,7 +28,7 @@ def settings(path, **changes):
 
 
 def read(path, **changes):
-    dataset = sources.read_task(settings(path, **changes))
+    dataset = api.read(settings(path, **changes))
     return dataset, Preprocessing.from_json(dataset.preprocessing)
 
 

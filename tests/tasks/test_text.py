@@ -11,6 +11,8 @@ import pandas as pd
 import pytest
 
 import ccl_jax
+from ccl_jax.runs import api
+from ccl_jax.runs.adapters.tasks import _earlier_model
 from experiments import cli, export, predict, train
 from experiments.study import command as study
 
@@ -217,15 +219,16 @@ def test_a_classifier_of_several_layers_is_initialized_exported_and_read(kind, t
 def test_an_export_is_refused_for_other_classes_or_another_rank(classifier, folder, tmp_path):
     path = export.export(classifier, "pretrained", path=tmp_path / "adapter")
     run = ccl_jax.prepare(ccl_jax.Config(**settings(folder, workdir=str(tmp_path / "run"))))
-    variables, dataset = classifier.consensus, run.task.dataset
-    loaded = ccl_jax.runs.warm_start.load_for_task(str(path), variables, dataset)
+    request = api.make_request(run.config.replace(init_from=str(path)), run.directory)
+    variables, dataset = classifier.consensus, run.dataset
+    loaded = _earlier_model.load(request, variables, dataset)
     jax.tree.map(np.testing.assert_array_equal, loaded, variables)
     smaller = jax.tree.map(lambda x: x[:2], variables)
     with pytest.raises(ValueError, match="Pass the --model and --train"):
-        ccl_jax.runs.warm_start.load_for_task(str(path), smaller, dataset)
+        _earlier_model.load(request, smaller, dataset)
     (tmp_path / "adapter.json").write_text(json.dumps({"classes": ["money", "art", "sport"]}))
     with pytest.raises(ValueError, match="--class_names=money,art,sport"):
-        ccl_jax.runs.warm_start.load_for_task(str(path), variables, dataset)
+        _earlier_model.load(request, variables, dataset)
 
 
 def test_a_run_refuses_a_changed_model(classifier, tmp_path):

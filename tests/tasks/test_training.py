@@ -219,7 +219,7 @@ def test_cycling_batches_use_every_example_equally_often():
 
 def test_validation_leaves_every_client_an_example(register):
     run = ccl_jax.prepare(register().replace(validation=0.9))
-    train, held_out = run.task.dataset.train, run.task.dataset.test
+    train, held_out = run.dataset.train, run.dataset.test
     assert run.partition.sizes.tolist()[::2] == [4, 1] and run.partition.sizes.min() == 1
     assert sorted([*train.rows, *held_out.rows]) == list(range(60))
     assert held_out.source is train.source

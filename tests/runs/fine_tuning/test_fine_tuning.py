@@ -18,8 +18,9 @@ from ccl_jax.data import datasets
 from ccl_jax.models import hub
 from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.vit import ViT
+from ccl_jax.runs.api import check_settings, prepare
 from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.preparation import check_directory, check_settings, prepare
+from ccl_jax.runs.preparation import check_directory
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.trainer import notes
 from experiments import cli, solar
@@ -81,7 +82,7 @@ def test_a_run_stores_what_is_trained_and_predicts_with_all(config, train, train
 @pytest.mark.slow
 def test_training_sees_what_frozen_layers_make_of_images(config, tmp_path):
     run = prepare(config.replace(train="last:1", workdir=str(tmp_path)))
-    model, dataset = run.seen
+    model, dataset = run.problem.seen
     assert dataset.train_images.shape == (300, 1, 5, 8)  # Four patches and the class token.
     images = run.dataset.train_images[:5] / 16
     for ours, whole in zip(
@@ -111,7 +112,7 @@ def test_training_is_the_same_on_images_and_on_what_frozen_layers_make_of_them(
 def test_what_frozen_layers_have_made_is_kept_for_a_part_of_the_images(config, tmp_path, capsys):
     settings = config.replace(train="last:1", compile_cache=str(tmp_path / "cache"), quiet=False)
     seen = lambda name, **changes: (
-        prepare(settings.replace(workdir=str(tmp_path / name), **changes)).seen.dataset
+        prepare(settings.replace(workdir=str(tmp_path / name), **changes)).problem.seen.dataset
     )
     whole = seen("whole")
     assert "Computing the frozen backbone's features" in capsys.readouterr().err

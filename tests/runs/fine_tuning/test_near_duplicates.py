@@ -3,7 +3,7 @@
 import numpy as np
 from PIL import Image
 
-from ccl_jax.runs import preparation
+import ccl_jax
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import near_duplicates
 from experiments.site_report import _leakage
@@ -58,6 +58,6 @@ def test_a_run_warns_of_an_edited_copy_of_a_training_image(tmp_path, capsys):
         batch_size=4,
         compile_cache="none",
     )
-    assert len(preparation.build(config).seen.dataset.test_labels) == 1
+    assert len(ccl_jax.prepare(config).problem.seen.dataset.test_labels) == 1
     warning = capsys.readouterr().err
     assert "near-duplicate" in warning and "20.png resembles" in warning and "0/6.png" in warning

@@ -11,7 +11,7 @@ import pytest
 import ccl_jax
 from ccl_jax.models import _checkpoint_files, hub, pretrained
 from ccl_jax.models.vit import ViT
-from ccl_jax.runs import preparation
+from ccl_jax.runs import api
 from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.runs.preparation import provenance
 from tests.models.test_checkpoint_forms import update
@@ -46,7 +46,7 @@ def upload(tmp_path, monkeypatch):
 
 def store(path, model, earlier_release=False):
     """A run directory with the records of this release, or with those of the previous one."""
-    run = preparation.prepare(CONFIG.replace(model=model, workdir=str(path)))
+    run = ccl_jax.prepare(CONFIG.replace(model=model, workdir=str(path)))
     saved_run.save(path, run.config, saved_run.facts())
     update(path / "config.json", made_with=run.checksums)
     if earlier_release:
@@ -56,9 +56,9 @@ def store(path, model, earlier_release=False):
 
 def resume(path, model):
     config = CONFIG.replace(model=model, workdir=str(path), resume=True)
-    preparation.check_settings(config)
-    run = preparation.prepare(config)
-    provenance.check_unchanged(run.directory, run.checksums, run.data)
+    api.check_settings(config)
+    run = ccl_jax.prepare(config)
+    provenance.check_unchanged(run)
     return run
 
 
@@ -157,10 +157,10 @@ def test_an_earlier_run_keeps_the_normalisation_that_it_was_trained_with(tmp_pat
     """Earlier releases normalised in spite of `do_normalize`."""
     model = write(tmp_path / "model")
     path = store(tmp_path / "run", model, earlier_release=True)
-    before = resume(path, model).seen.dataset.train_images
+    before = resume(path, model).problem.seen.dataset.train_images
     update(tmp_path / "model" / "preprocessor_config.json", do_normalize=False)
     assert ccl_jax.load_run(path).preprocessing.mean == (0.3,) * 3
-    np.testing.assert_array_equal(resume(path, model).seen.dataset.train_images, before)
+    np.testing.assert_array_equal(resume(path, model).problem.seen.dataset.train_images, before)
     assert ccl_jax.load_run(store(tmp_path / "new", model)).preprocessing.mean == (0.0,) * 3
 
 
