@@ -90,7 +90,7 @@ class Dataset:
       measured_constants: Whether `mean` and `std` were measured on the training images. Private runs
         replace such constants by fixed ones.
       drawn_test: Whether the test images were held out from arrays that had no test split.
-      test_users: `[m]`, the users of such test images; None if unknown.
+      test_users: `[m]`, the users of the test images, which a private run needs to draw its own.
 
     Raises:
       ValueError: If the shapes, types or labels are inconsistent.

@@ -98,6 +98,7 @@ def join(datasets: Sequence[Dataset]) -> tuple[Dataset, np.ndarray]:
         test_labels=np.concatenate([number[d.test_labels] for number, d in pairs]),
         notes=(),
         users=None,
+        test_users=None,
         train_origins=_join_origins(datasets),
     )
     return whole, np.repeat(np.arange(len(datasets)), [len(d.train_labels) for d in datasets])

@@ -148,7 +148,7 @@ def decode_folder(request: Request, found: folders.Found) -> AnyKind:
     dataset, brightest = _make(request, train, test, names), 255
     if isinstance(dataset, Dataset):
         dataset = dataclasses.replace(
-            dataset, train_origins=train.origins, test_origins=test.origins
+            dataset, train_origins=train.origins, test_origins=test.origins, test_users=test.sites
         )
         brightest = int(dataset.train_images.max())
     else:

@@ -41,12 +41,12 @@ def test_other_columns_are_groups_only_on_request(tmp_path):
         datasets.load("folder", root, group_column="tree")
 
 
-def test_the_partition_by_sites_uses_a_detected_column(tmp_path):
+@pytest.mark.parametrize("epsilon", [None, 3.0])  # A private run draws its own test images.
+def test_the_partition_by_sites_uses_a_detected_column(epsilon, tmp_path):
     rows = [("ab"[k < 15], ("red", "blue")[k % 2]) for k in range(40)]
     root = site_photos.listed(tmp_path, "hospital,label", rows)
-    data = api.divide(
-        Config(dataset="folder", data_dir=str(root), partition="sites", agents=2, batch_size=2)
-    )
+    config = Config(dataset="folder", data_dir=str(root), partition="sites", agents=2, batch_size=2)
+    data = api.divide(config.replace(dp_epsilon=epsilon))
     assert sorted([*set(data.dataset.users[own])] for own in data.partition.indices) == [
         ["a"],
         ["b"],
