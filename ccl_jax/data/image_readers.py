@@ -14,7 +14,7 @@ from ccl_jax._core.batch import Batch
 from ccl_jax.data import copies, fetch, images
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
 from ccl_jax.data.examples import Examples, Reader
-from ccl_jax.data.feeds import PADDING, fill_gaps
+from ccl_jax.data.feeds import fill_gaps
 
 
 def examples_of(
@@ -32,8 +32,8 @@ def examples_of(
         labels, groups = getattr(dataset, f"{split}_labels"), getattr(dataset, f"{split}_groups")
         reader: Reader
         if isinstance(dataset, StreamedDataset):
-            store, skipped = getattr(dataset, split), Skipped(max_unreadable)
-            reader = _Stream(split, store, dataset.stored_side, skipped, workers)
+            store = getattr(dataset, split)
+            reader = _Stream(split, store, dataset.stored_side, max_unreadable, workers)
         else:
             reader = InMemory(split, getattr(dataset, f"{split}_images"), labels)
         words = {"noun": "image", "class_names": dataset.class_names}
@@ -98,22 +98,49 @@ class _Stream(Reader):
     """Image files, which threads decode ahead of their use. An unreadable one has the weight 0."""
 
     may_be_random, has_weights = False, True
+    unreadable: set[int]
 
     def __init__(
-        self, name: str, store: ImageStore, side: int, skipped: "Skipped", workers: int
+        self, name: str, store: ImageStore, side: int, max_unreadable: int, workers: int
     ) -> None:
-        self.name, self.size, self.unreadable = name, len(store.labels), skipped.indices
-        self._store, self._side, self._skipped, self._workers = store, side, skipped, workers
+        self.name, self.size, self.unreadable = name, len(store.labels), set()
+        self._store, self._side, self._workers = store, side, workers
+        self._max_unreadable, self._lock = max_unreadable, threading.Lock()
 
     def take(self, rows: np.ndarray, epoch: int = 0) -> tuple[np.ndarray, ...]:
         (batch,) = self.take_each(rows[None])
         return batch
 
     def take_each(self, rows: np.ndarray, epoch: int = 0) -> Iterator[tuple[np.ndarray, ...]]:
-        arguments = (self._store, rows, self._side, self._skipped)
-        for batch in decode_ahead(*arguments, workers=self._workers):
-            fill_gaps(batch.inputs, batch.mask)
-            yield batch
+        import grain  # Takes seconds to import, and only streams need it.
+
+        shape, size = rows.shape[1:], math.prod(rows.shape[1:])
+        decode = functools.lru_cache(size)(self._decode)  # Padding repeats images of its batch.
+        # Grain's threads keep the order, so any step of an epoch can be the first.
+        options = grain.ReadOptions(num_threads=self._workers, prefetch_buffer_size=2 * size)
+        source = grain.MapDataset.source(rows.reshape(-1))
+        for parts in source.map(decode).to_iter_dataset(options).batch(size):
+            pixels, labels, mask = (x.reshape(*shape, *x.shape[1:]) for x in parts)
+            fill_gaps(pixels, mask)
+            yield pixels, labels, mask
+
+    def _decode(self, row: int) -> tuple[np.ndarray, np.int32, np.bool_]:
+        store, side = self._store, self._side
+        try:
+            return images.decode(store.read(row), side), store.labels[row], np.True_
+        except (OSError, ValueError) as error:
+            self._skip(int(row), error)
+            return np.zeros((side, side, 3), np.uint8), np.int32(0), np.False_
+
+    def _skip(self, row: int, error: Exception) -> None:
+        with self._lock:
+            self.unreadable.add(row)
+            if len(self.unreadable) > self._max_unreadable:
+                raise ValueError(
+                    f"{self._store.name(row)}: {error}. This is unreadable image number "
+                    f"{len(self.unreadable)}, but max_unreadable is {self._max_unreadable}. Repair or "
+                    "remove it, or raise --max_unreadable."
+                )
 
     def batch_shapes(self, shape: tuple[int, int]) -> Batch:
         pixels = jax.ShapeDtypeStruct((*shape, self._side, self._side, 3), np.uint8)
@@ -143,62 +170,3 @@ def _middle_of(path: Path) -> bytes:
     with path.open("rb") as file:
         file.seek(path.stat().st_size // 2)
         return file.read(1024)
-
-
-class Skipped:
-    """Positions in the store of images that could not be read; `limit` is how many there may be."""
-
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
-        self.indices: set[int] = set()
-        self._lock = threading.Lock()
-
-    def add(self, index: int, name: str, error: Exception) -> None:
-        """Counts an image, once however often it is met; a ValueError if it is one too many."""
-        with self._lock:
-            self.indices.add(index)
-            if len(self.indices) > self.limit:
-                raise ValueError(
-                    f"{name}: {error}. This is unreadable image number {len(self.indices)}, but "
-                    f"max_unreadable is {self.limit}. Repair or remove it, or raise "
-                    "--max_unreadable."
-                )
-
-
-def decode_ahead(
-    store: ImageStore,
-    indices: np.ndarray,
-    side: int,
-    skipped: Skipped,
-    *,
-    workers: int = 16,
-) -> Iterator[Batch]:
-    """Reads and decodes images by index, ahead of their use and in order.
-
-    Grain (github.com/google/grain) does so in threads and gives the images in the order they were asked
-    for; so an order depends on (seed, epoch, agent) only, and any step of an epoch can be the first.
-
-    For each chunk of `indices [chunks, ...]` there are images, `side` pixels high and wide, labels and
-    mask, `[...]`. They are 0 and False at `PADDING` and where an image cannot be read, which `skipped`
-    takes.
-    """
-    import grain  # Takes seconds to import, and only streams need it.
-
-    shape, size = indices.shape[1:], math.prod(indices.shape[1:])
-    nothing = (np.zeros((side, side, 3), np.uint8), np.int32(0), np.bool_(False))
-
-    @functools.lru_cache(maxsize=size)  # Padding repeats images of the same chunk.
-    def fetch(index: int) -> tuple[np.ndarray, np.int32, np.bool_]:
-        if index == PADDING:
-            return nothing
-        try:
-            pixels = images.decode(store.read(index), side)
-        except (OSError, ValueError) as error:
-            skipped.add(int(index), store.name(index), error)
-            return nothing
-        return pixels, store.labels[index], np.bool_(True)
-
-    options = grain.ReadOptions(num_threads=workers, prefetch_buffer_size=2 * size)
-    source = grain.MapDataset.source(indices.reshape(-1))
-    for chunk in source.map(fetch).to_iter_dataset(options).batch(size):
-        yield Batch(*(part.reshape(*shape, *part.shape[1:]) for part in chunk))

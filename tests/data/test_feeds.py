@@ -197,17 +197,6 @@ def test_streamed_evaluation_is_that_of_the_centre_crops_in_memory(folder, batch
         evaluator_of(model, streamed, batch_size, max_unreadable=0)((params, {})).of_consensus()
 
 
-def test_padding_is_not_read(folder):
-    streamed, held = load(folder)
-    indices = np.array([[0, feeds.PADDING], [feeds.PADDING, 26]])
-    skipped = image_readers.Skipped(0)
-    (first, second) = image_readers.decode_ahead(streamed.train, indices, 16, skipped, workers=1)
-    np.testing.assert_array_equal(first[0][0], held.train_images[0])
-    np.testing.assert_array_equal(second[0][1], held.train_images[26])
-    np.testing.assert_array_equal(first[2], [True, False])
-    assert first[0][1].sum() == 0 and second[1].tolist() == [0, 2]
-
-
 def test_images_that_a_run_knew_of_count_when_it_goes_on(folder):
     streamed, _ = load(folder)
     for name in ("ant", "bee"):
