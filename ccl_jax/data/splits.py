@@ -91,6 +91,7 @@ def select(
 def hold_out_test(examples: Examples, rules: Rules) -> tuple[Examples, Examples]:
     """Returns the training and the test examples, by client or by hash; see also `by_class`."""
     problem = f"There are too few {_units(examples)} to hold out {TEST_PART:.0%} of them for a test"
+    problem += ", because a private run decides on each independently" * rules.is_private
     fix = "Add more, or provide separate test examples."
     return _hold_out(examples, TEST_PART, TEST_SEED, "test", rules, f"{problem}. {fix}")
 
