@@ -131,7 +131,10 @@ class TaskProblem(Problem):
     @classmethod
     def restore(cls, request: Request, checkpoints: Path, checks_model: bool) -> TaskPredictor:
         config, files, module, _ = request
-        pinning.check_unchanged(files, backbones.identity(config))
+        # The directory of a real site has no config.json with checksums to compare.
+        has_checksums = (files.path / "config.json").exists()
+        if has_checksums:
+            pinning.check_unchanged(files, backbones.identity(config))
         if module is not None:
             raise ValueError(f"The task {config.task} has its own model. Omit `model`.")
         stored = task_file.read(files) or task_file.TaskFile((), {}, None)
@@ -148,6 +151,7 @@ class TaskProblem(Problem):
         predictor.frozen = frozen_file.read_params(files, predictor.frozen, checkpoints)
         if checks_model:
             closed_over.check_unchanged(files, model, shapes, inputs)
+        if checks_model and has_checksums:
             object_checksums.check_loaded_model(files, config, model, shapes, inputs)
         return predictor
 
