@@ -13,6 +13,7 @@ import hashlib
 from collections.abc import Iterable
 from typing import NamedTuple
 
+import jax
 import numpy as np
 
 from ccl_jax._core.randomness import Stream, generator
@@ -24,6 +25,11 @@ TEST_PART = 0.2
 
 TEST_SEED = 0
 """The seed of that choice. It is always the same, so that all runs are tested on the same examples."""
+
+ON_TRAINING = (
+    "The test examples are the training examples, so all scores are those on training data."
+)
+"""The note for data that `are_same`."""
 
 NO_GROUP = "(no group) "
 """Begins the name of a group that is a single example, and is named after its content."""
@@ -115,6 +121,11 @@ def by_class(labels: np.ndarray, groups: np.ndarray | None = None) -> np.ndarray
             "training images has a different class. Check the labels, or add images."
         )
     return np.isin(unit_of, np.concatenate(held))
+
+
+def are_same(train: object, test: object) -> bool:
+    """Whether a user has passed the very same arrays or source twice, to get scores on training data."""
+    return list(map(id, jax.tree.leaves(train))) == list(map(id, jax.tree.leaves(test)))
 
 
 def describe_by_class(place: object, by_group: bool = False) -> str:

@@ -181,6 +181,9 @@ def checked(name: str, data: TaskData, is_classifier: bool, first_client: int = 
     for split, of_split in zip(list(read), contents, strict=True):
         read[split] = dataclasses.replace(read[split], contents=of_split)
 
+    if is_on_training := splits.are_same(data.train, data.test):
+        read["test"] = dataclasses.replace(read["test"], contents=None)
+
     read["train"] = dataclasses.replace(read["train"], first_client=first_client)
     if data.train_groups is not None:
         named = _as_clients("train_groups", data.train_groups, read["train"].size, "group")
@@ -199,7 +202,7 @@ def checked(name: str, data: TaskData, is_classifier: bool, first_client: int = 
         read.get("test", read["train"]),
         client_names,
         checksum.hexdigest(),
-        (),
+        (splits.ON_TRAINING,) * is_on_training,
         read.get("validation"),
         data.train,
     )

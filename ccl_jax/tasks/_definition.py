@@ -43,7 +43,8 @@ class TaskData(_FourFields):
       train: `(inputs, targets)` or `(inputs, targets, weights)` with leaves `[examples, ...]`, or a
         random-access source of such tuples, as for `evaluate`.
       test: The test examples, in the same form. By default, 20% of each client's examples are held out.
-        A run does not train on copies of test examples, unless the task has a `download`.
+        A run does not train on copies of test examples, unless the task has a `download`, or you pass
+        the objects of `train` again to get scores on the training data.
       train_clients: `[examples]` integers or strings, the client of each training example.
       test_clients: The same for the test examples. A client may have only one kind of examples.
       validation: Your own validation examples. A run with `--validation`, and so the tuning of a study,

@@ -84,9 +84,17 @@ def test_a_given_test_set_loses_its_overlap_with_training(settings, sizes):
     assert any(note.startswith("5 of") and "copies" in note for note in run.data.notes)
 
 
-def test_a_test_set_that_is_the_training_set_is_refused():
+def test_passing_the_same_arrays_twice_asks_for_scores_on_training_data(capsys):
+    x, y = labelled(DISTINCT)
+    run = of_task(ccl_jax.tasks.TaskData((x, y), (x, y)))
+    assert len(on_both_sides(run)) == len(x) and "on training data" in run.data.notes[0]
+    assert ccl_jax.train(CONFIG, (x, y, x, y), model=Net())["independent_test_examples"] == len(x)
+    assert "on training data" in capsys.readouterr().err
+
+
+def test_a_test_set_that_is_a_copy_of_the_training_set_is_refused():
     with pytest.raises(ValueError, match="60 of 60 training examples are copies of test examples"):
-        of_task(ccl_jax.tasks.TaskData(labelled(DISTINCT), labelled(DISTINCT)))
+        of_task(ccl_jax.tasks.TaskData(labelled(DISTINCT), labelled(DISTINCT.copy())))
 
 
 def test_epsilon_counts_the_copies_of_a_row(tmp_path):

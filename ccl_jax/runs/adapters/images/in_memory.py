@@ -94,7 +94,9 @@ def as_dataset(data: Any, separates: bool = True) -> Dataset | StreamedDataset:
         found = arrays.Arrays(train, labels[0], test, labels[1], class_names, divided=has_test)
         return own.to_dataset(IN_MEMORY, "data", found)
     train, test = (to_image_layout(x).astype(np.float32, copy=False) for x in inputs)
-    channels = train.shape[-1]
+    channels, notes = train.shape[-1], [] if has_test else [splits.describe_by_class("data")]
+    if has_test and inputs[0] is inputs[1]:
+        test, notes = train, [splits.ON_TRAINING]
     return FloatDataset(
         IN_MEMORY,
         train_images=train,
@@ -106,7 +108,7 @@ def as_dataset(data: Any, separates: bool = True) -> Dataset | StreamedDataset:
         std=(1.0,) * channels,
         scale=1.0,
         class_names=class_names,
-        notes=() if has_test else (splits.describe_by_class("data"),),
+        notes=tuple(notes),
         drawn_test=not has_test,
     )
 
@@ -127,6 +129,8 @@ def _split_arguments(data: Any) -> tuple[list[np.ndarray], list[np.ndarray]]:
     missing_values.refuse_masked("data", parts)
     _check_columns(parts[0], parts[-2])
     inputs = [np.asarray(x) for x in parts[::2]]
+    if splits.are_same(parts[0], parts[-2]):
+        inputs[-1] = inputs[0]
     labels = [np.asarray(y) for y in parts[1::2]]
     for name, y in zip(("y_train", "y_test"), labels, strict=False):
         _check_labels_exist(name, y)

@@ -88,7 +88,8 @@ def _with_examples(dataset: Any, selected: splits.Selection) -> Any:
 def _is_own(config: Config, dataset: AnyDataset) -> bool:
     """Built-in datasets keep their published splits, and so does a `Dataset` that a user has built."""
     if isinstance(dataset, in_memory.FloatDataset):
-        return in_memory.separates_copies(config)
+        is_on_training = dataset.test_images is dataset.train_images
+        return in_memory.separates_copies(config) and not is_on_training
     is_array = dataset.name == IN_MEMORY and getattr(dataset, "measured_constants", False)
     return is_array or dataset.name in OWN or dataset.name.startswith("hub:")
 
