@@ -241,8 +241,8 @@ def _predict_with_task(
 ) -> None:
     if values.images or (output and not values.inputs):
         raise ValueError(
-            f"{run.directory} is a run of the task {run.task.name}. Pass its inputs as "
-            "--inputs=FILE."
+            f"{run.directory} is a run of the task {run.task.name}, which predicts only for given "
+            "inputs. Pass them as --inputs=FILE, or omit --output and --images to get its scores."
         )
     given, reads_tables = values.inputs, bool(run.table or run.text)
     if not given:

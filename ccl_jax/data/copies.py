@@ -1,7 +1,7 @@
 """Finds the copies of an example, as oversampling or a repeated export leaves them.
 
 A split keeps copies on one side, and each copy spends a privacy budget again. Equal examples are not
-copies if chance explains them, as in a table of a few categories.
+copies if chance explains them, as in a table of a few categories, or in its rows of zeros.
 """
 
 import functools
@@ -17,9 +17,9 @@ NONE = 0
 """The key of an example that cannot be a copy, such as a blank image."""
 
 # The probability of equal examples is estimated from a sample with at most so many values.
-_MAX_SAMPLED_VALUES = 1 << 22
+_MAX_SAMPLED_VALUES = 1 << 21
 
-# If so many examples have an equal one by chance, the columns cannot tell copies from coincidences.
+# If an example has an equal one by chance with this probability, a copy cannot be told from that.
 _COMMON = 0.1
 
 # The estimate misses some dependence between columns, so this multiple of it counts as chance.
@@ -53,24 +53,30 @@ def find(readers: Sequence[Reader], keys: Sequence[np.ndarray] = ()) -> list[np.
 
 
 def unless_by_chance(keys: np.ndarray, values_of: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-    """Returns the keys, or `NONE` for all examples if chance explains the equal ones.
+    """Returns the keys, with `NONE` for the examples whose repeats chance explains.
 
     Args:
       keys: `[n]` integers that are equal for equal examples.
       values_of: Maps sorted positions to the `[positions, columns]` numbers of these examples.
     """
-    distinct, first = np.unique(keys, return_index=True)
-    first = np.sort(first[distinct != NONE])
-    if not (repeats := np.count_nonzero(keys != NONE) - len(first)):
+    distinct, first, counts = np.unique(keys, return_index=True, return_counts=True)
+    first, counts = first[distinct != NONE], counts[distinct != NONE]
+    if len(first) < 2 or counts.max() == 1:
         return keys
-    # Only distinct examples enter the estimate, so that copies cannot make themselves look likely.
-    rows = max(2, _MAX_SAMPLED_VALUES // values_of(first[:1]).size)
-    share = (len(first) - 1) * _probability_of_equal(
-        values_of(first[:: math.ceil(len(first) / rows)])
-    )
+    # Only distinct examples enter the estimates, so that copies cannot make themselves look likely.
+    limit = max(2, _MAX_SAMPLED_VALUES // values_of(first[:1]).size)
+    most_repeated = first[np.lexsort((first, -counts))[: min(limit, np.count_nonzero(counts > 1))]]
+    sample = np.union1d(np.sort(first)[:: math.ceil(len(first) / limit)], most_repeated)
+    crowding, probability = _chances(np.nan_to_num(values_of(sample)))
+
+    # Only repeats of isolated examples show that there are copies.
+    repeats = (counts - 1)[~np.isin(first, sample[crowding >= _COMMON])].sum()
+    share = (len(first) - 1) * probability
     expected = share * len(first) / 2
-    is_chance = share >= _COMMON or repeats <= _MARGIN * (expected + math.sqrt(expected))
-    return np.full_like(keys, NONE) if is_chance else keys
+    if share >= _COMMON or repeats <= _MARGIN * (expected + math.sqrt(expected)):
+        return np.full_like(keys, NONE)
+    # Moving all occurrences of a very common example to one side would distort the test.
+    return np.where(np.isin(keys, keys[sample[crowding >= 1]]), NONE, keys)
 
 
 def most(keys: np.ndarray, holders: np.ndarray | None = None) -> int:
@@ -87,33 +93,40 @@ def _values(reader: Reader, rows: np.ndarray) -> np.ndarray:
     return np.concatenate([np.real(x).reshape(len(x), -1).astype(float) for x in leaves], axis=1)
 
 
-def _probability_of_equal(values: np.ndarray) -> float:
-    """Estimates the probability that two independent examples are equal, from distinct ones."""
-    if len(values) < 2:
-        return 0.0
-    values = np.nan_to_num(values)
+def _chances(values: np.ndarray) -> tuple[np.ndarray, float]:
+    """Estimates from `[n, columns]` distinct examples how often equal ones arise on their own.
+
+    Returns:
+      For each example, roughly how many equal ones its surroundings suggest; and the probability that
+      two independent examples are equal.
+    """
+    size, hashes = len(values), _hashed(values)
+    frequency = (_occurrences(hashes) - 1) / (size - 1)
     gaps = np.diff(np.sort(values, axis=0), axis=0)
-    span = gaps.sum(axis=0)
     # Two values of a column are equal at least as often as two random points of its grid.
     step = np.where(gaps > 0, gaps, np.inf).min(axis=0)
-    of_column = np.maximum(_share_of_equal_pairs(values), 1 / (1 + span / step))
+    of_column = np.maximum(frequency.mean(axis=0), 1 / (1 + gaps.sum(axis=0) / step))
 
-    # Columns often depend on each other. Pairs that differ in only one column show by how much.
-    hashes = _hashed(values)
-    differ_in_one = _share_of_equal_pairs(hashes.sum(axis=1, keepdims=True) - hashes)
+    # Columns often depend on each other. The examples that differ in only one column show by how much.
+    neighbors = _occurrences(hashes.sum(axis=1, keepdims=True) - hashes) - 1
     odds = (1 / of_column - 1).sum()
-    return float(max(of_column.prod(), differ_in_one.sum() / odds if odds else 0))
+    of_neighbors = neighbors.sum() / (size * (size - 1)) / odds if odds else 0
+
+    # A row of zeros, such as that of a patient without any visit, is common and has no neighbours.
+    is_empty = (values == 0) | (values == values.min(axis=0))
+    is_blank = np.where(is_empty, 1, frequency).prod(axis=1) >= _COMMON
+    crowding = np.where(is_blank, np.inf, neighbors @ of_column)
+    return crowding, float(max(of_column.prod(), of_neighbors))
 
 
-def _share_of_equal_pairs(values: np.ndarray) -> np.ndarray:
-    """Returns for each column the fraction of all pairs of rows that are equal in it."""
-    ordered, rows = np.sort(values, axis=0), np.arange(1, len(values))[:, None]
-    start_of_run = np.maximum.accumulate(np.where(ordered[1:] != ordered[:-1], rows, 0), axis=0)
-    return (rows - start_of_run).sum(axis=0) / math.comb(len(values), 2)
+def _occurrences(values: np.ndarray) -> np.ndarray:
+    """Returns for each entry how often its value occurs in the array."""
+    _, inverse, counts = np.unique(values, return_inverse=True, return_counts=True)
+    return counts[inverse]
 
 
 def _hashed(values: np.ndarray) -> np.ndarray:
     """Maps each cell to a pseudorandom integer that depends on its value and its column."""
-    factors = np.random.default_rng(0).integers(2**64, size=(2, values.shape[1]), dtype=np.uint64)
-    bits = np.ascontiguousarray(values).view(np.uint64)
+    salt, *factors = np.random.default_rng(0).integers(2**64, size=(3, values.shape[1]), dtype="u8")
+    bits = np.ascontiguousarray(values).view(np.uint64) ^ salt
     return functools.reduce(lambda x, factor: (x ^ (x >> 32)) * (factor | 1), factors, bits)

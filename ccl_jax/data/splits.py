@@ -137,6 +137,25 @@ def describe_by_class(place: object, by_group: bool = False) -> str:
     )
 
 
+def describe_copies(train: Examples, test: Examples) -> list[str]:
+    """Returns a note on the copies that remain after `select`."""
+    if train.copies is None or test.copies is None:
+        return []
+    if shared := _overlap(test, [train])[0].sum():
+        return [
+            f"{shared:,} of {test.size:,} test examples are copies of training examples, so the scores "
+            "are too high. This run keeps the split with which it began; a new run separates them."
+        ]
+    keys = np.concatenate([train.copies, test.copies])
+    keys = keys[keys != copies.NONE]
+    if not (repeats := len(keys) - len(np.unique(keys))):
+        return []
+    return [
+        f"{repeats:,} of {train.size + test.size:,} examples are copies of others, and are on the same "
+        "side of the split. If they are different people, add an identifier column or train_groups."
+    ]
+
+
 def folds(strata: np.ndarray, groups: np.ndarray, count: int, draw: int = 0) -> np.ndarray:
     """Assigns whole groups to folds, so that each fold has a similar share of every stratum.
 

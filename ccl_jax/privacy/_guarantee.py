@@ -66,7 +66,7 @@ class Terms(NamedTuple):
     @classmethod
     def of_task(cls, protects_groups: bool, *remarks: str, **others: Any) -> "Terms":
         """Returns the terms for the examples or the groups of a task."""
-        fix = "Remove the copies, or pass groups that tell which examples belong to one person."
+        fix = "Remove the copies, or tell different people apart by an identifier column or by groups."
         return cls(GROUP if protects_groups else EXAMPLE, fix, remarks, **others)
 
 

@@ -121,6 +121,8 @@ class TaskDataset:
                 "The task has its own validation examples, so --validation holds out no others."
             )
         selected = splits.select(train, test, rules, self.validation)
+        if not is_published:
+            notes += splits.describe_copies(selected.train, selected.test)
         # Validation reports the same metrics as the test, so it has clients only if the test has.
         has_clients = test.clients is not None or self.validation is not None
         tested = selected.test if has_clients else dataclasses.replace(selected.test, clients=None)

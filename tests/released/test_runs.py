@@ -96,7 +96,7 @@ def checksums(folder: Path) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_a_task_of_ccb07e04_keeps_the_split_that_ignored_copies(tmp_path):
+def test_a_task_of_ccb07e04_keeps_the_split_that_ignored_copies(tmp_path, capsys):
     """The expected loss is that of one further epoch with that release."""
     repeated_task.register()
     stored = ccl_jax.load_run(unpack("ccb07e04/repeated", tmp_path)).config
@@ -108,6 +108,7 @@ def test_a_task_of_ccb07e04_keeps_the_split_that_ignored_copies(tmp_path):
         return set(problem.train.rows % 30) & set(problem.test.rows % 30)
 
     assert shared_rows(resumed)
+    assert "the scores are too high" in capsys.readouterr().err
     assert not shared_rows(stored.replace(workdir=None))
 
 

@@ -5,6 +5,7 @@ import pytest
 from flax import linen as nn
 
 import ccl_jax
+from ccl_jax.data import copies
 
 RNG = np.random.default_rng(0)
 DISTINCT = RNG.normal(size=(60, 4)).round(3).astype(np.float32)
@@ -62,6 +63,7 @@ def test_the_copies_of_a_row_stay_on_one_side(settings, tmp_path):
 def test_a_random_split_loses_no_row(settings, tmp_path):
     problem = of_table(tmp_path, TRIPLED, **settings).problem
     assert problem.train.size + problem.test.size == len(TRIPLED)
+    assert any(note.startswith("120 of 180 examples are copies") for note in problem.notes)
 
 
 def test_copies_at_other_clients_stay_on_the_same_side():
@@ -118,3 +120,36 @@ def test_rows_that_are_equal_by_chance_are_no_copies(tmp_path):
     run = of_table(tmp_path, ANSWERS, **PRIVATE)
     assert on_both_sides(run) and run.data.guarantee.epsilon == 1
     assert run.problem.train.size + run.problem.test.size == len(ANSWERS)
+
+
+def people(kind, rng, size=1500):
+    """Independent people, many of whom have equal rows because their columns depend on each other."""
+    is_ill = rng.random((size, 1)) < 0.4
+    costs = is_ill * rng.gamma(2, 50, (size, 6)).round(2)
+    columns = {
+        "costs": costs,
+        "costs and ages": np.c_[costs, rng.integers(18, 90, size), rng.integers(2, size=size)],
+        "symptoms": rng.random((size, 30)) < np.where(is_ill, 0.7, 0.05),
+        "ratings": (rng.normal(3, 1.2, (size, 1)) + rng.normal(0, 0.5, (size, 12)))
+        .clip(1, 5)
+        .round(),
+    }
+    return np.c_[columns[kind], is_ill].astype(float)
+
+
+def keys_of(rows):
+    keys = np.unique(rows, axis=0, return_inverse=True)[1] + 1
+    return keys, copies.unless_by_chance(keys, lambda positions: rows[positions])
+
+
+@pytest.mark.parametrize("kind", ["costs", "costs and ages", "symptoms", "ratings"])
+def test_dependent_columns_explain_equal_rows(kind):
+    equal, found = keys_of(people(kind, np.random.default_rng(0)))
+    assert copies.most(equal) > 5 and copies.most(found) == 1
+
+
+def test_copies_are_found_next_to_common_rows():
+    rows = people("costs", np.random.default_rng(0))
+    is_ill = rows[:, -1] == 1
+    _, found = keys_of(np.r_[rows, rows[is_ill]])
+    np.testing.assert_array_equal(found[: len(rows)] != copies.NONE, is_ill)

@@ -19,7 +19,9 @@ def test_sites_with_different_classes_equal_the_simulation(tmp_path, one_device,
     save_model(tmp_path / "bert")
     held = {"a": ("art", "money"), "b": ("money", "sport"), "c": ("sport",)}
     for seed, (name, topics) in enumerate(held.items()):
-        table(topics, seed=seed).to_csv(data / f"{name}.csv", index=False)
+        # Only a simulation could find equal texts at several sites, and would split them differently.
+        posts = table(topics, seed=seed).assign(id=[f"{name}{row}" for row in range(60)])
+        posts.to_csv(data / f"{name}.csv", index=False)
         shutil.copytree(tmp_path / "bert", tmp_path / f"bert-{name}")
     common = settings(tmp_path, agents=3, epochs=1, batch_size=16, data_dir=data)
     assert command(common | {"workdir": tmp_path / "all"}) == 0
