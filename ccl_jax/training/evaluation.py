@@ -155,7 +155,8 @@ class Evaluation:
             return {}
 
         def without_each(rows: Rows, positions: np.ndarray) -> list[Totals]:
-            totals = [results.totals(rows, positions[part_of[positions] == x]) for x in parts]
+            by_part = {x: positions[part_of[positions] == x] for x in parts}
+            totals = list(results.totals_of(rows, by_part).values())
             return [scores.join(totals[:part] + totals[part + 1 :]) for part in parts]
 
         def measure(rows: Rows) -> list[Scores]:
@@ -232,8 +233,7 @@ class Evaluation:
     def _shared_by_client(self, results: Results) -> dict[int, Totals]:
         if not self._by_client:
             return {}
-        rows = results.of_consensus(self._test.clients)
-        return {client: results.totals(rows, x) for client, x in self._by_client.items()}
+        return results.totals_of(results.of_consensus(self._test.clients), self._by_client)
 
     def _own_by_client(
         self, results: Results, clients: Mapping[int, np.ndarray] | None = None
@@ -241,8 +241,7 @@ class Evaluation:
         clients = self._own if clients is None else clients
         if not clients or self._test.clients is None:
             return {}
-        rows = results.of_owners(self._owners, self._test.clients)
-        return {client: results.totals(rows, x) for client, x in clients.items()}
+        return results.totals_of(results.of_owners(self._owners, self._test.clients), clients)
 
     def _of_clients(self, totals: Mapping[int, Totals]) -> dict[int, Scores]:
         computed = zip(totals, map(self._if_defined, totals.values()), strict=True)

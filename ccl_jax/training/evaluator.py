@@ -11,8 +11,9 @@ Callers therefore name the *cells* from which they will build subsets, such as t
 
 import dataclasses
 import functools
+import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -221,11 +222,14 @@ class Results:
 
     def totals(self, rows: Rows, positions: Any = ...) -> Totals:
         """Sums all rows, or those at some positions, which must be whole cells."""
-        totals = self._evaluator.scorer.zeros()
-        self._evaluator.scorer.add(totals, rows, positions)
-        for name, misfit in self._misfits.items():
+        return self.totals_of(rows, {0: np.arange(self._evaluator.examples.size)[positions]})[0]
+
+    def totals_of(self, rows: Rows, subsets: Mapping[int, np.ndarray]) -> dict[int, Totals]:
+        """Returns the `totals` of each array of positions."""
+        found = self._evaluator.scorer.totals_of(rows, list(subsets.values()))
+        for totals, (name, misfit) in itertools.product(found, self._misfits.items()):
             totals.sums[name][:, 2] = misfit
-        return totals
+        return dict(zip(subsets, found, strict=True))
 
     def _compute(self, choices: np.ndarray, cells: np.ndarray | None, lengths: Lengths) -> Rows:
         return self._evaluator._rows(

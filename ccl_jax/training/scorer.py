@@ -168,6 +168,21 @@ class Scorer:
                     totals.sums[name][:, 2] = _misfits(name, rows, halves)
         return totals
 
+    def totals_of(self, rows: Rows, subsets: Sequence[np.ndarray]) -> list[Totals]:
+        """Sums the rows at each array of positions. For many subsets, this is faster than `add`."""
+        count, positions = len(subsets), np.concatenate(subsets)
+        subset_of = np.repeat(np.arange(count), list(map(len, subsets)))
+        sums = {name: np.zeros((count, 2, 3)) for name in self.names}
+        for name, pair in rows.means.items():
+            for column, values in enumerate(pair):
+                sums[name][..., column] = np.bincount(subset_of, values[positions], count)[:, None]
+        found, others = [], rows._replace(means={})
+        for index, subset in enumerate(subsets):
+            counts = class_metrics.zeros(self._class_metrics, self.num_classes)
+            found.append(Totals({name: x[index] for name, x in sums.items()}, counts, [], []))
+            self.add(found[-1], others, subset)
+        return found
+
     def add(self, totals: Totals, rows: Rows, positions: Any = ...) -> None:
         """Adds some rows, or those at some `positions`, to the totals in place."""
         for name, (values, weights) in rows.means.items():

@@ -138,11 +138,12 @@ def split_names(requested: Collection[str]) -> tuple[list[str], list[str]]:
 
 def mean_of(sums: np.ndarray) -> float:
     """Returns a metric from its entry of `Sums`; NaN without any example, or if it is not a mean."""
-    if sums[:, 2].min() >= NOT_A_MEAN:
+    misfits = sums[:, 2].tolist()  # This runs for every client, and NumPy is slow on two numbers.
+    if min(misfits) >= NOT_A_MEAN:
         return math.nan
     means = [float(total / weight) if weight else math.nan for total, weight, _ in sums.tolist()]
     if not is_undecided(sums):
-        return means[sums[:, 2].argmin()]
+        return means[misfits.index(min(misfits))]
     if abs(means[0] - means[1]) > _EQUAL_MISFITS * abs(means[0]):
         messages.warn(
             "The batches do not show whether a scalar metric of loss_fn uses the weights, so it "
@@ -154,5 +155,5 @@ def mean_of(sums: np.ndarray) -> float:
 
 def is_undecided(sums: np.ndarray) -> bool:
     """Whether both weightings of an entry of `Sums` fit equally well."""
-    misfits = sums[:, 2]
-    return bool(abs(misfits[0] - misfits[1]) <= _EQUAL_MISFITS and misfits[0] < NOT_A_MEAN)
+    first, second = sums[:, 2].tolist()
+    return abs(first - second) <= _EQUAL_MISFITS and first < NOT_A_MEAN
