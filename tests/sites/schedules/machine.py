@@ -20,6 +20,7 @@ from ccl_jax import models, training
 from ccl_jax.devices import environment
 from ccl_jax.network import _sum_plan, _tiles
 from ccl_jax.runs import results, trainer
+from ccl_jax.runs.adapters.images import model as image_model
 from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import directory, signals
@@ -390,6 +391,7 @@ def _install_caches(patch):
     patch.setattr(models, "shapes", functools.cache(shapes))
     patch.setattr(models, "forward_bytes", functools.cache(forward_bytes))
     patch.setattr(Fitter, "models_of", lambda _, x: (x.params, x.model_state))
+    patch.setattr(image_model, "is_shared", lambda model: True)
     patch.setattr(environment, "keep_programs", lambda folder: None)
     patch.setattr(provenance, "made_with", lambda: made_with)
     patch.setattr(results, "made_with", lambda: made_with)
