@@ -61,10 +61,10 @@ def test_runs_are_in_float32_where_a_user_has_allowed_float64(float64, tmp_path)
 def test_highest_is_for_all_products_and_gossip_has_it_anyway():
     usual = precisions()
     # Six arrays of parameters are mixed, and sums of classes made.
-    assert 6 < usual.count("HIGHEST") < len(usual)
+    assert 6 < usual.count("HIGHEST") < len(usual) == 21
     assert set(usual) == {"DEFAULT", "HIGHEST"}
     with jax.default_matmul_precision("highest"):
-        assert precisions() == ["HIGHEST"] * len(usual)
+        assert precisions() == ["HIGHEST"] * 21
 
 
 def test_what_needs_float64_is_refused_on_a_tpu(monkeypatch, tmp_path, capsys):
