@@ -1,5 +1,6 @@
 """The consensus model of agents that are spread over devices, and their distances to it."""
 
+import collections
 import functools
 import math
 from collections.abc import Callable
@@ -15,7 +16,8 @@ from ccl_jax.devices.parallel import Plan
 from ccl_jax.network.device_blocks import AXIS
 from ccl_jax.training.scorer import Variables
 
-PyTree = Any
+# Smaller leaves are averaged as one array, because each collective takes long to compile.
+_LARGE_LEAF = 1 << 18
 
 
 class Average(NamedTuple):
@@ -49,37 +51,43 @@ def _program(mesh: jax.sharding.Mesh) -> Callable[..., Any]:
 
 
 def _of_block(stacked: Variables) -> tuple[Variables, tuple[jax.Array, jax.Array]]:
-    mean = jax.tree.map(_mean, stacked)
+    leaves, structure = jax.tree.flatten(stacked)
+    parameters, dtype = len(jax.tree.leaves(stacked[0])), trees.sum_type(stacked[0])
+    buckets = collections.defaultdict(list)
+    for k, x in enumerate(leaves):
+        buckets[
+            k < parameters, x.dtype, k if math.prod(x.shape[1:]) >= _LARGE_LEAF else None
+        ].append(k)
 
-    def by_agent(x: jax.Array) -> jax.Array:
-        return x.reshape(len(x), -1)
-
-    def pairs(tree: PyTree, means: PyTree) -> Any:
-        return zip(jax.tree.leaves(tree), jax.tree.leaves(means), strict=True)
-
-    dtype = trees.sum_type(stacked[0])
-    squares = [
-        by_agent(jnp.square(jnp.abs(x - m[None]).astype(dtype))).sum(axis=1)
-        for x, m in pairs(stacked[0], mean[0])
-        if jnp.issubdtype(x.dtype, jnp.inexact)
-    ]
-    is_equal = [by_agent(x == m[None]).all(axis=1) for x, m in pairs(stacked, mean)]
-    return mean, (functools.reduce(jnp.add, squares), jnp.stack(is_equal).all(axis=0))
+    means: dict[int, jax.Array] = {}
+    squares, is_equal = [], []
+    for (are_parameters, _, _), members in buckets.items():
+        columns = [leaves[k].reshape(len(leaves[k]), -1) for k in members]
+        # Without the barriers, XLA would compile the concatenation again for each use.
+        joined = jax.lax.optimization_barrier(jnp.concatenate(columns, axis=1))
+        mean = jax.lax.optimization_barrier(_mean(joined))
+        is_equal.append((joined == mean[None]).all(axis=1))
+        if are_parameters and jnp.issubdtype(joined.dtype, jnp.inexact):
+            squares.append(jnp.square(jnp.abs(joined - mean[None]).astype(dtype)).sum(axis=1))
+        parts = jax.lax.split(mean, [x.shape[1] for x in columns])
+        means |= {k: x.reshape(leaves[k].shape[1:]) for k, x in zip(members, parts, strict=True)}
+    consensus = jax.tree.unflatten(structure, [means[k] for k in range(len(leaves))])
+    return consensus, (functools.reduce(jnp.add, squares), jnp.stack(is_equal).all(axis=0))
 
 
 def _mean(x: jax.Array) -> jax.Array:
+    """Averages `[agents, numbers]` over the agents of all devices."""
     if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):  # JAX cannot gather typed keys.
         return jax.random.wrap_key_data(_mean(jax.random.key_data(x)), impl=jax.random.key_impl(x))
     if not jnp.issubdtype(x.dtype, jnp.inexact) or not x.size:
         return jax.lax.all_gather(x[0], AXIS)[0]
     # Each device sums a part of the numbers, in the order of the agents. The sums are then the same on
     # any number of devices, and none has to hold all models.
-    numbers = x.reshape(len(x), -1)
-    padded = jnp.pad(numbers, [(0, 0), (0, -numbers.shape[1] % jax.lax.axis_size(AXIS))])
+    padded = jnp.pad(x, [(0, 0), (0, -x.shape[1] % jax.lax.axis_size(AXIS))])
     part = jax.lax.all_to_all(padded, AXIS, split_axis=1, concat_axis=0, tiled=True)
     # For `part.mean(axis=0)`, XLA would choose the order of the sum by shape and layout.
     wide = part.astype(np.float32) if x.dtype.itemsize < 4 else part
     total, _ = jax.lax.scan(lambda total, row: (total + row, None), wide[0], wide[1:])
     # The mean of equal numbers can round to another, which would hide that models are identical.
     mean = jnp.where((part == part[:1]).all(axis=0), part[0], (total / len(part)).astype(x.dtype))
-    return jax.lax.all_gather(mean, AXIS, tiled=True)[: numbers.shape[1]].reshape(x.shape[1:])
+    return jax.lax.all_gather(mean, AXIS, tiled=True)[: x.shape[1]]
