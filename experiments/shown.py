@@ -146,13 +146,12 @@ def test_set(dataset: Dataset | StreamedDataset, facts: DatasetInfo, max_unreada
         pixels = lambda k: images.decode(store.read(k), facts.side)  # As in the evaluation.
     else:
         names, pixels = range(len(dataset.test_images)), dataset.test_images.__getitem__
-    origins = dataset.test_origins if isinstance(dataset, Dataset) else None
-    if origins is not None:
+    if (origins := dataset.test_origins) is not None:
         names = origins.files.tolist()
     notes = dataset.notes if dataset.name in OWN else ()  # They account for the user's files.
     about = (facts, facts.scale, notes, max_unreadable)
     shown = Shown(names, dataset.test_labels, pixels, *about)
-    shown.groups = None if origins is None else origins.groups
+    shown.groups = dataset.test_groups
     return shown
 
 

@@ -74,7 +74,9 @@ def test_the_trainer_imports_no_adapter_and_never_asks_for_the_kind_of_data():
     while new := set().union(*map(imports_of, reached)) - reached:
         reached |= new
     assert [module for module in reached if ".adapters" in module] == []
-    names = "trainer|fitting|loading|loaded_run|results|personal|problem|preparation"
+    names = (
+        "trainer|fitting|loading|loaded_run|results|personal|problem|preparation|fine_tuning.pin"
+    )
     trainer = [module for module in FILES if re.match(rf"ccl_jax\.runs\.({names})", module)]
     asks = re.compile(r"\.task\b|isinstance\([\w.]*(problem|dataset)")
     assert len(trainer) > 20

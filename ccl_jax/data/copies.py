@@ -79,6 +79,12 @@ def unless_by_chance(keys: np.ndarray, values_of: Callable[[np.ndarray], np.ndar
     return np.where(np.isin(keys, keys[sample[crowding >= 1]]), NONE, keys)
 
 
+def without_placeholders(keys: np.ndarray, labels: np.ndarray) -> np.ndarray:
+    """Returns `NONE` for an example that occurs in several classes, such as the picture "no image"."""
+    by_class, _ = np.unique(np.stack([keys, labels]), axis=1)
+    return np.where(np.isin(keys, by_class[1:][by_class[1:] == by_class[:-1]]), NONE, keys)
+
+
 def most(keys: np.ndarray, holders: np.ndarray | None = None) -> int:
     """Returns how often the most frequent example occurs; with `holders`, at how many of these."""
     has_key = keys != NONE

@@ -4,6 +4,7 @@ A `Dataset` holds its images as one array and lives on the device; a `StreamedDa
 way to its images, which are decoded while training runs (`feeds`).
 """
 
+import abc
 import dataclasses
 import operator
 import unicodedata
@@ -22,9 +23,8 @@ class Origins(NamedTuple):
     """Where the images of a split come from.
 
     Attributes:
-      files: `[n]` the path of each image file, or the name of an image in an array.
+      files: `[n]` the path of each image file, or the name or number of an image in an array.
       groups: `[n]` the group of each image, for example the patient; None if there are no groups.
-      drawn: Whether these test images were held out at random because the data had no test split.
       units: `[n]` what each image's group is, for example "patient" or "study"; None for patients.
       identifiers: `[n]` each group's identifier at its own site, which a private split hashes; None for
         the names of the groups. Unlike these names, it may come from a DICOM header, so never show it.
@@ -32,20 +32,15 @@ class Origins(NamedTuple):
 
     files: np.ndarray
     groups: np.ndarray | None = None
-    drawn: bool = False
     units: np.ndarray | None = None
     identifiers: np.ndarray | None = None
 
     def __repr__(self) -> str:
-        return f"Origins(files={self.files!r}, groups={self.groups!r}, drawn={self.drawn})"
+        return f"Origins(files={self.files!r}, groups={self.groups!r})"
 
     def select(self, positions: np.ndarray) -> "Origins":
         """Returns the origins of the images at some positions."""
-        groups, units, identifiers = (
-            None if column is None else column[positions]
-            for column in (self.groups, self.units, self.identifiers)
-        )
-        return Origins(self.files[positions], groups, self.drawn, units, identifiers)
+        return Origins(self.files[positions], *(_at(x, positions) for x in self[1:]))
 
     def group_columns(self) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Returns the groups, units and identifiers. Without groups, each file is its own group."""
@@ -56,19 +51,67 @@ class Origins(NamedTuple):
         return self.groups, units, self.groups if self.identifiers is None else self.identifiers
 
     @staticmethod
-    def concatenate(parts: Sequence["Origins"]) -> "Origins":
-        """Returns the origins of several sets of images, one after another."""
-        files = np.concatenate([part.files for part in parts])
-        drawn = all(part.drawn for part in parts)
-        if all(part.groups is None for part in parts):
-            return Origins(files, None, drawn)
-        columns = zip(*(part.group_columns() for part in parts), strict=True)
-        groups, units, identifiers = map(np.concatenate, columns)
-        return Origins(files, groups, drawn, units, identifiers)
+    def concatenate(parts: Sequence["Origins | None"]) -> "Origins | None":
+        """Returns the origins of several sets of images, one after another; None if any are unknown."""
+        known = [part for part in parts if part is not None]
+        if len(known) < len(parts):
+            return None
+        files = np.concatenate([part.files for part in known])
+        if all(part.groups is None for part in known):
+            return Origins(files)
+        columns = zip(*(part.group_columns() for part in known), strict=True)
+        return Origins(files, *map(np.concatenate, columns))
+
+
+def _at(column: np.ndarray | None, positions: np.ndarray) -> np.ndarray | None:
+    return None if column is None else column[positions]
+
+
+class _Splits(abc.ABC):
+    """The selection of images with their users and origins. `Dataset` documents the attributes."""
+
+    users: np.ndarray | None
+    train_origins: Origins | None
+    test_origins: Origins | None
+    test_users: np.ndarray | None
+
+    @abc.abstractmethod
+    def _images(self, source: str, positions: np.ndarray, target: str) -> dict[str, Any]:
+        """Returns the fields of the split `target`, for some images of the split `source`."""
+
+    @property
+    def train_groups(self) -> np.ndarray | None:
+        """`[n]` strings, the group (for example the patient) of each training image; None if unknown."""
+        return None if self.train_origins is None else self.train_origins.groups
+
+    @property
+    def test_groups(self) -> np.ndarray | None:
+        """`[m]` strings, the group of each test image; None if unknown."""
+        return None if self.test_origins is None else self.test_origins.groups
+
+    def select(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
+        """Keeps the training images at positions `train`; those at `test` replace the test images."""
+        kept = self._part("train", train, "train") | {"users": _at(self.users, train)}
+        if test is not None:
+            kept |= self._part("train", test, "test") | {"drawn_test": False, "test_users": None}
+        return self._with(kept)
+
+    def select_test(self, test: np.ndarray) -> Self:
+        """Keeps the test images at some positions."""
+        users = _at(self.test_users, test)
+        return self._with(self._part("test", test, "test") | {"test_users": users})
+
+    def _part(self, source: str, positions: np.ndarray, target: str) -> dict[str, Any]:
+        origins = getattr(self, f"{source}_origins")
+        images = self._images(source, positions, target)
+        return images | {f"{target}_origins": origins and origins.select(positions)}
+
+    def _with(self: Any, fields: Mapping[str, Any]) -> Any:
+        return dataclasses.replace(self, **fields)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Dataset:
+class Dataset(_Splits):
     """A labelled image dataset in memory. Models see the pixels as `(pixel / scale - mean) / std`.
 
     Attributes:
@@ -89,7 +132,7 @@ class Dataset:
       round_crop_down: Whether the offset of the centre crop was rounded down when the files were read.
       measured_constants: Whether `mean` and `std` were measured on the training images. Private runs
         replace such constants by fixed ones.
-      drawn_test: Whether the test images were held out from arrays that had no test split.
+      drawn_test: Whether the test images were held out at random, because the data had no test split.
       test_users: `[m]`, the users of the test images, which a private run needs to draw its own.
 
     Raises:
@@ -154,41 +197,25 @@ class Dataset:
         """(H, W, C) of one image."""
         return self.train_images.shape[1:]
 
-    @property
-    def train_groups(self) -> np.ndarray | None:
-        """`[n]` strings, the group (for example the patient) of each training image; None if unknown."""
-        return None if self.train_origins is None else self.train_origins.groups
+    def _images(self, source: str, positions: np.ndarray, target: str) -> dict[str, Any]:
+        kinds = ("images", "labels")
+        return {f"{target}_{x}": getattr(self, f"{source}_{x}")[positions] for x in kinds}
 
-    @property
-    def test_groups(self) -> np.ndarray | None:
-        """`[m]` strings, the group of each test image; None if unknown."""
-        return None if self.test_origins is None else self.test_origins.groups
+    def pooled(self) -> Self:
+        """Returns a dataset whose training images are the training and then the test images.
 
-    @property
-    def train_units(self) -> np.ndarray | None:
-        """`[n]` what the group of each training image is, for example "study"; None for patients."""
-        return None if self.train_origins is None else self.train_origins.units
-
-    def select(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
-        """Keeps the training images at positions `train`; those at `test` replace the test images."""
-        images, labels = self.train_images, self.train_labels
-        users = None if self.users is None else self.users[train]
-        kept = {"train_images": images[train], "train_labels": labels[train], "users": users}
-        origins = self.train_origins
-        kept["train_origins"] = origins and origins.select(train)
-        if test is not None:
-            kept |= {"test_images": images[test], "test_labels": labels[test]}
-            kept["test_origins"] = origins and origins.select(test)
-            kept |= {"drawn_test": False, "test_users": None}
-        return dataclasses.replace(self, **kept)
-
-    def select_test(self, test: np.ndarray) -> Self:
-        """Keeps the test images at some positions."""
-        images, labels = self.test_images[test], self.test_labels[test]
-        origins = self.test_origins and self.test_origins.select(test)
-        users = None if self.test_users is None else self.test_users[test]
+        :meta private:
+        """
+        users = None
+        if self.users is not None and self.test_users is not None:
+            users = np.concatenate([self.users, self.test_users])
         return dataclasses.replace(
-            self, test_images=images, test_labels=labels, test_origins=origins, test_users=users
+            self,
+            train_images=np.concatenate([self.train_images, self.test_images]),
+            train_labels=np.concatenate([self.train_labels, self.test_labels]),
+            users=users,
+            test_users=None,
+            train_origins=Origins.concatenate([self.train_origins, self.test_origins]),
         )
 
     def with_labels(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
@@ -261,7 +288,7 @@ class _View(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class StreamedDataset:
+class StreamedDataset(_Splits):
     """A labelled image set that is read and decoded as it is used.
 
     Images are brought to `stored_side` x `stored_side` on the host (`images.decode`); in the step the
@@ -288,9 +315,10 @@ class StreamedDataset:
     class_names: tuple[str, ...]
     notes: tuple[str, ...] = ()
     users: np.ndarray | None = None
-    train_groups: np.ndarray | None = None
-    train_units: np.ndarray | None = None
-    test_groups: np.ndarray | None = None
+    train_origins: Origins | None = None
+    test_origins: Origins | None = None
+    drawn_test: bool = False
+    test_users: np.ndarray | None = None
 
     def __post_init__(self) -> None:
         _check(self, len(self.train_labels), len(self.test_labels))
@@ -310,25 +338,9 @@ class StreamedDataset:
         """`[m]` int32."""
         return self.test.labels
 
-    def select(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
-        """As `Dataset.select`."""
-        part = lambda indices: _View(self.train, indices, self.train_labels[indices])
-        users = None if self.users is None else self.users[train]
-        kept = self.test if test is None else part(test)
-        groups = None if self.train_groups is None else self.train_groups[train]
-        units = None if self.train_units is None else self.train_units[train]
-        selected = dataclasses.replace(
-            self, train=part(train), test=kept, users=users, train_groups=groups, train_units=units
-        )
-        if test is None or self.train_groups is None:
-            return selected
-        return dataclasses.replace(selected, test_groups=self.train_groups[test])
-
-    def select_test(self, test: np.ndarray) -> Self:
-        """As `Dataset.select_test`."""
-        groups = None if self.test_groups is None else self.test_groups[test]
-        view = _View(self.test, test, self.test_labels[test])
-        return dataclasses.replace(self, test=view, test_groups=groups)
+    def _images(self, source: str, positions: np.ndarray, target: str) -> dict[str, Any]:
+        store = getattr(self, source)
+        return {target: _View(store, positions, store.labels[positions])}
 
     def with_labels(self, train: np.ndarray, test: np.ndarray | None = None) -> Self:
         """As `Dataset.with_labels`."""
@@ -338,6 +350,18 @@ class StreamedDataset:
 
 
 AnyDataset = TypeVar("AnyDataset", Dataset, StreamedDataset)
+
+
+def concatenate(datasets: Sequence[Dataset]) -> Dataset:
+    """Joins datasets of the same classes and shapes, without their users. The first names the result."""
+    fields: dict[str, Any] = {"users": None, "test_users": None}
+    for name in ("train_images", "train_labels", "test_images", "test_labels"):
+        fields[name] = np.concatenate([getattr(x, name) for x in datasets])
+    for name in ("train_origins", "test_origins"):
+        fields[name] = Origins.concatenate([getattr(x, name) for x in datasets])
+    return dataclasses.replace(
+        datasets[0], **fields, drawn_test=all(x.drawn_test for x in datasets)
+    )
 
 
 def is_grouped_by_user(dataset: Dataset | StreamedDataset) -> bool:

@@ -15,7 +15,7 @@ from PIL import Image
 
 from ccl_jax._core.randomness import Stream, generator
 from ccl_jax.data import images
-from ccl_jax.data.dataset import Dataset, Origins
+from ccl_jax.data.dataset import Dataset, Origins, concatenate
 from ccl_jax.data.partition import Partition, check_alpha
 from ccl_jax.data.sets import published
 
@@ -86,36 +86,32 @@ def join(datasets: Sequence[Dataset]) -> tuple[Dataset, np.ndarray]:
     Returns:
       The whole, and for each training sample `[n]` the number of the dataset it comes from.
     """
-    first = datasets[0]
-    numbers = [_numbers_of_classes(first, other) for other in datasets]
-    pairs = [*zip(numbers, datasets, strict=True)]
-    whole = dataclasses.replace(
-        first,
-        name=" + ".join(dataset.name for dataset in datasets),
-        train_images=np.concatenate([_like(first, d, d.train_images) for d in datasets]),
-        train_labels=np.concatenate([number[d.train_labels] for number, d in pairs]),
-        test_images=np.concatenate([_like(first, d, d.test_images) for d in datasets]),
-        test_labels=np.concatenate([number[d.test_labels] for number, d in pairs]),
-        notes=(),
-        users=None,
-        test_users=None,
-        train_origins=_join_origins(datasets),
-    )
+    first, has_groups = datasets[0], any(x.train_groups is not None for x in datasets)
+
+    def like_first(domain: int, dataset: Dataset) -> Dataset:
+        numbers = _numbers_of_classes(first, dataset)
+        return dataclasses.replace(
+            first,
+            train_images=_like(first, dataset, dataset.train_images),
+            train_labels=numbers[dataset.train_labels],
+            test_images=_like(first, dataset, dataset.test_images),
+            test_labels=numbers[dataset.test_labels],
+            users=None,
+            train_origins=_in_domain(domain, dataset) if has_groups else None,
+            test_origins=None,
+        )
+
+    whole = concatenate([like_first(*pair) for pair in enumerate(datasets)])
+    whole = dataclasses.replace(whole, name=" + ".join(x.name for x in datasets), notes=())
     return whole, np.repeat(np.arange(len(datasets)), [len(d.train_labels) for d in datasets])
 
 
-def _join_origins(datasets: Sequence[Dataset]) -> Origins | None:
-    """The training origins, if any domain has groups. Other images are groups of their own."""
-    if all(dataset.train_groups is None for dataset in datasets):
-        return None
-    parts = []
-    for number, dataset in enumerate(datasets):
-        positions = np.arange(len(dataset.train_labels)).astype(str)
-        origins = dataset.train_origins or Origins(positions)
-        groups, units, identifiers = origins._replace(files=positions).group_columns()
-        groups = np.char.add(f"{number}/", groups)
-        parts.append(Origins(origins.files, groups, False, units, identifiers))
-    return Origins.concatenate(parts)
+def _in_domain(domain: int, dataset: Dataset) -> Origins:
+    """Returns training origins whose groups no other domain has. Single images form their own."""
+    positions = np.arange(len(dataset.train_labels)).astype(str)
+    origins = dataset.train_origins or Origins(positions)
+    groups, units, identifiers = origins._replace(files=positions).group_columns()
+    return Origins(origins.files, np.char.add(f"{domain}/", groups), units, identifiers)
 
 
 def _numbers_of_classes(first: Dataset, other: Dataset) -> np.ndarray:

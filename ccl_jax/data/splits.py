@@ -185,13 +185,16 @@ def unite(is_held: np.ndarray, keys: np.ndarray | None, groups: np.ndarray | Non
     """
     if keys is None or not _share(keys[is_held], keys[~is_held]).any():
         return is_held
+    return is_held[_first_equal(clusters(keys, groups))]
+
+
+def clusters(keys: np.ndarray, groups: np.ndarray | None) -> np.ndarray:
+    """Numbers the groups in sorted order, after merging those that contain copies of one example."""
     from scipy import sparse  # Importing it takes a noticeable time, and most data have no copies.
 
-    size, positions = len(keys), np.arange(len(keys))
-    by_copy, by_group = _first_copy(keys), _first_equal(_units_of(size, groups))
-    links = np.stack([np.tile(positions, 2), np.r_[by_copy, by_group]])
-    graph = sparse.coo_array((np.ones(2 * size), tuple(links)), (size, size))
-    return is_held[_first_equal(sparse.csgraph.connected_components(graph, directed=False)[1])]
+    size, unit_of = len(keys), _units_of(len(keys), groups)
+    links = sparse.coo_array((np.ones(size), (unit_of, unit_of[_first_copy(keys)])), (size, size))
+    return sparse.csgraph.connected_components(links, directed=False)[1][unit_of]
 
 
 def omit_training(train: Examples, *tests: Examples) -> Selection:
@@ -204,9 +207,7 @@ def omit_training(train: Examples, *tests: Examples) -> Selection:
     """
     is_copy, is_related = _overlap(train, tests)
     if train.labels is not None and train.contents is not None and is_copy.any():
-        # An example that occurs in several classes is a placeholder, such as "no image".
-        keys, _ = np.unique(np.stack([train.contents, train.labels]), axis=1)
-        is_copy &= ~np.isin(train.contents, keys[1:][keys[1:] == keys[:-1]])
+        is_copy &= copies.without_placeholders(train.contents, train.labels) != copies.NONE
     if not (is_omitted := is_copy | is_related).any():
         return Selection(train, tests[0])
     noun, reasons, fixes = train.noun, [], []

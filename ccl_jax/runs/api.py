@@ -179,11 +179,12 @@ def _build(
     objects.check_complete(config)
     if dataset is not None and in_memory.names_other_data(config, dataset.name):
         config = in_memory.as_in_memory(config)
-    config, directory = building.begin(config, objects, plan, save)
+    kind = adapters.of(config)
+    config, directory = building.begin(config, kind, objects, plan, save)
     request = make_request(config, directory, objects.model)
     with building.as_in_training(config):
         if data is None:
-            problem = adapters.of(config).of(request, dataset)
+            problem = kind.of(request, dataset)
             return building.build(directory, problem, plan, objects)
         problem = ImageProblem(request, data.dataset)
         return building.build(directory, problem, plan, objects, lambda _, same: (same, data))

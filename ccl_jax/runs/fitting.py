@@ -23,7 +23,7 @@ from ccl_jax.devices import hosts
 from ccl_jax.network.traffic import all_reduce_rounds
 from ccl_jax.runs.checkpoints import Autosave, Checkpoints
 from ccl_jax.runs.config import AUTO
-from ccl_jax.runs.preparation import Run, feeding, known_problems
+from ccl_jax.runs.preparation import Run, feeding, known_problems, untrained
 from ccl_jax.runs.reporting.console import Reporter
 from ccl_jax.runs.results import Trained
 from ccl_jax.runs.storage.signals import nothing_to_save
@@ -101,7 +101,7 @@ def _blaming_example(run: Run, rows: list[Row]) -> Diverged | None:
         passes, position = divmod(step, order.steps)
         positions, mask = order.rows_and_mask(passes + 1)
         drawn.append(positions[position][mask[position]])
-    if (cause := run.problem.explain_divergence(run, np.unique(np.concatenate(drawn)))) is None:
+    if (cause := untrained.explain_divergence(run, np.unique(np.concatenate(drawn)))) is None:
         return None
     last["diverged"] = f"Training stopped at step {last['step']}. {cause}"
     run.directory.replace_metrics(rows)

@@ -101,6 +101,7 @@ class Testing(NamedTuple):
       has_all_agents: Whether every agent's model is tested, however many there are.
       by_class: Whether to weight the accuracy on each class as in the agents' training data.
       has_ending: Whether long runs evaluate their last five epochs, and gossip once more at the end.
+      is_at_one_site: Whether the examples are those of a real site, on which a metric may be undefined.
       personal_batch_size: The batch size of personalization, if it is not `batch_size`.
     """
 
@@ -110,6 +111,7 @@ class Testing(NamedTuple):
     has_all_agents: bool = False
     by_class: bool = False
     has_ending: bool = False
+    is_at_one_site: bool = False
     personal_batch_size: int | None = None
 
 
@@ -123,6 +125,7 @@ class Problem(abc.ABC):
       test: The examples on which the models are evaluated.
       class_names: The name of each class; () unless every example has one class.
       client_names: The names of the clients, if `Examples.clients` are indices.
+      subject: What a message calls the problem, after "the".
       notes: Remarks on the data for the user, one line each.
       loss_fn: The loss; None for the cross-entropy.
       model: The model as the user has given or named it.
@@ -137,6 +140,7 @@ class Problem(abc.ABC):
     test: Examples
     class_names: Sequence[str]
     client_names: Sequence[str] = ()
+    subject: str = "run"
     notes: Sequence[str]
     loss_fn: LossFn | None = None
     model: Any
@@ -160,6 +164,11 @@ class Problem(abc.ABC):
     @abc.abstractmethod
     def fine_tuning_rate(cls, config: Config) -> float:
         """Returns the default learning rate of a pretrained model."""
+
+    @classmethod
+    @abc.abstractmethod
+    def identify_model(cls, config: Config) -> dict[str, str]:
+        """Returns all that determines what a pretrained model computes; {} for other models."""
 
     @classmethod
     @abc.abstractmethod
@@ -225,8 +234,8 @@ class Problem(abc.ABC):
         """Raises ValueError if the model cannot read the examples. JAX need not have started yet."""
 
     def pretrained_checksums(self) -> tuple[str | None, dict[str, str]]:
-        """Returns the checksum of any pretrained weights, and all that identifies their model."""
-        return None, {}
+        """Returns the checksum of any pretrained weights, and the result of `identify_model`."""
+        return None, self.identify_model(self.config)
 
     @abc.abstractmethod
     def has_own_model(self, checksums: Mapping[str, Mapping[str, str]]) -> bool:
@@ -262,9 +271,16 @@ class Problem(abc.ABC):
 
     # The run.
 
-    def checked(self, run: Run) -> Run:
-        """Makes the checks that need the whole run, and returns it with what they have found."""
-        return run
+    def check(self, run: Run) -> None:  # noqa: B027 (optional)
+        """Makes the checks that need the whole run."""
+
+    @abc.abstractmethod
+    def untrained_variables(self) -> Variables | None:
+        """Returns the model that is tried on the examples; None if they are in range, as pixels are."""
+
+    @abc.abstractmethod
+    def locate(self, examples: Examples, position: int) -> str:
+        """Returns where a user finds an example of `train` or `test` on which that model fails."""
 
     @abc.abstractmethod
     def start(self, run: Run) -> Start:
@@ -293,10 +309,6 @@ class Problem(abc.ABC):
     @abc.abstractmethod
     def write(self, run: Run) -> None:
         """Writes the files from which `restore` rebuilds the model."""
-
-    def explain_divergence(self, run: Run, positions: np.ndarray) -> str | None:
-        """Returns a message if one of these training examples has caused a divergence."""
-        return None
 
     def summary_entries(self) -> dict[str, Any]:
         """Returns further entries of summary.json."""

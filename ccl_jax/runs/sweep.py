@@ -17,7 +17,7 @@ from ccl_jax._core import messages
 from ccl_jax._core.settings import as_given
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
-from ccl_jax.runs import api, pool, trainer
+from ccl_jax.runs import adapters, api, pool, trainer
 from ccl_jax.runs.checkpoints import Stopped, check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import (
@@ -140,7 +140,8 @@ def members(config: Config, runs: Mapping[str, Config]) -> tuple[RunDirectory, l
             own = own.replace(
                 workdir=str(workdir.path / place), resume=config.resume and place in begun
             )
-            check_directory(own, RunDirectory(workdir.path / place))
+            identify = adapters.of(own).identify_model
+            check_directory(own, RunDirectory(workdir.path / place), identify)
             found.append(own)
     return workdir, found
 

@@ -5,7 +5,6 @@ _reading, _dataset     call the function of a task, and check its examples
 _means                 the bounded sums of `mean_over_sites`
 _columns               compares the columns of tables with those of an earlier run
 _profile               recognizes a run's own data, and inputs on another scale
-_bad_examples          finds examples outside the range of the model or the loss
 heart, shakespeare     built-in tasks with their own data
 tabular/               the built-in task for a user's tables
 text/                  the built-in task for a user's texts
@@ -16,7 +15,6 @@ from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 
 # isort: split
 # For other packages of this project.
-from ccl_jax.tasks import _bad_examples as bad_examples
 from ccl_jax.tasks import _columns as columns
 from ccl_jax.tasks import _profile as profile
 from ccl_jax.tasks._dataset import TaskDataset

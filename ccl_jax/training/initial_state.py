@@ -54,14 +54,7 @@ def init_state(
         parts = (as_functional(model), algorithm, network, objective)
         return start_state(*parts, variables, image, run_key, gossip_batch_stats)
 
-    return for_one_call(build)(*draw(model, image_shape, key, params))
-
-
-def draw(
-    model: Model, image_shape: tuple[int, ...], key: jax.Array, params: PyTree | None = None
-) -> tuple[tuple[PyTree, PyTree], jax.Array]:
-    """Returns one agent's `(params, model_state)` and the run's key; `init_state` has the arguments."""
-    return _make_draw(model, image_shape)(key, params)
+    return for_one_call(build)(*make_draw(model, image_shape)(key, params))
 
 
 def start_state(
@@ -155,7 +148,7 @@ def _shapes_of_labels_and_mask(rows: PyTree) -> tuple[Any, Any]:
 
 
 @models.shared_by_runs
-def _make_draw(model: Model, image_shape: tuple[int, ...]) -> Callable[..., Any]:
+def make_draw(model: Model, image_shape: tuple[int, ...]) -> Callable[..., Any]:
     """`draw(key, params or None) -> ((params, model_state), the run's key)`, for runs of any method."""
 
     def drawn(key: jax.Array, given: PyTree) -> tuple[PyTree, jax.Array]:

@@ -1,15 +1,13 @@
 """The images of all sites in one table, and their assignment to cross-validation folds."""
 
-import collections
 import dataclasses
 from typing import NamedTuple
 
 import numpy as np
-from scipy.sparse import coo_array, csgraph
 
-from ccl_jax.data import splits
+from ccl_jax.data import copies, image_readers, splits
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.sites.images import site_images
+from ccl_jax.data.examples import positions_by
 from ccl_jax.sites.images.description import Sites
 
 FOLDS = 5
@@ -60,17 +58,13 @@ class Images:
         cls, dataset: Dataset, sites: Sites, names: tuple[str, ...], cross_validate: bool
     ) -> "Images":
         """Builds the table from the dataset of a simulation of these sites."""
-        train, test = dataset.train_origins, dataset.test_origins
-        assert train is not None and test is not None
+        pooled = dataset.pooled()
+        assert pooled.train_origins is not None
         numbers = np.arange(len(names))
         train_sites = np.repeat(numbers, [site.images for site in sites.all])
         test_sites = np.repeat(numbers, [site.tests for site in sites.all])
-        groups = None
-        if train.groups is not None and test.groups is not None:
-            groups = np.concatenate([train.groups, test.groups])
-        pixels = np.concatenate([dataset.train_images, dataset.test_images])
-        labels = np.concatenate([dataset.train_labels, dataset.test_labels])
-        clusters = _clusters(pixels, labels, groups)
+        labels, groups = pooled.train_labels, pooled.train_groups
+        clusters = find_clusters(pooled.train_images, labels, groups)
         folds = np.full(len(train_sites), NEVER_TESTED)
         if cross_validate:
             strata = train_sites * dataset.num_classes + dataset.train_labels
@@ -82,8 +76,8 @@ class Images:
         return cls(
             site_names=names,
             class_names=dataset.class_names,
-            pixels=pixels,
-            files=np.concatenate([train.files, test.files]),
+            pixels=pooled.train_images,
+            files=pooled.train_origins.files,
             labels=labels,
             sites=np.concatenate([train_sites, test_sites]),
             groups=groups,
@@ -152,7 +146,8 @@ class Images:
     def duplicates(self) -> list[Duplicate]:
         """Finds the test images that also occur in training data, within a site or across sites."""
         duplicates, units = [], self.clusters
-        for indices in _copies(self.pixels):
+        for key, positions in positions_by(_contents(self.pixels, self.labels)).items():
+            indices = [] if key == copies.NONE else positions.tolist()
             for image in (index for index in indices if self.folds[index] != NEVER_TESTED):
                 trained = [index for index in indices if self.folds[index] != self.folds[image]]
                 at_site = [index for index in trained if self.sites[index] == self.sites[image]]
@@ -169,21 +164,10 @@ class Images:
         return sorted(duplicates)
 
 
-def _copies(pixels: np.ndarray) -> list[list[int]]:
-    """Returns the indices of each set of identical images."""
-    copies = collections.defaultdict(list)
-    for index, fingerprint in enumerate(site_images.fingerprints(pixels)):
-        if fingerprint is not None:
-            copies[fingerprint].append(index)
-    return [indices for indices in copies.values() if len(indices) > 1]
+def find_clusters(pixels: np.ndarray, labels: np.ndarray, groups: np.ndarray | None) -> np.ndarray:
+    """Returns `Images.clusters`."""
+    return splits.clusters(copies.without_placeholders(_contents(pixels, labels), labels), groups)
 
 
-def _clusters(pixels: np.ndarray, labels: np.ndarray, groups: np.ndarray | None) -> np.ndarray:
-    """Numbers the groups in sorted order, after merging those that contain copies of one image."""
-    nodes = np.arange(len(labels)) if groups is None else np.unique(groups, return_inverse=True)[1]
-    originals = nodes.copy()
-    for indices in _copies(pixels):
-        if len(set(labels[indices])) == 1:  # An image in several classes is a placeholder.
-            originals[indices] = nodes[indices[0]]
-    links = coo_array((np.ones(len(nodes)), (nodes, originals)), shape=(len(nodes),) * 2)
-    return csgraph.connected_components(links, directed=False)[1][nodes]
+def _contents(pixels: np.ndarray, labels: np.ndarray) -> np.ndarray:
+    return image_readers.keys_of(image_readers.InMemory("images", pixels, labels))

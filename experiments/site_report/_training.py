@@ -14,7 +14,7 @@ import numpy as np
 
 from ccl_jax import algorithms, privacy
 from ccl_jax._core.randomness import seed_of
-from ccl_jax.data.dataset import Dataset, DatasetInfo, Origins
+from ccl_jax.data.dataset import Dataset, DatasetInfo
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning
 from ccl_jax.runs import personal, preparation
@@ -61,19 +61,10 @@ class SubsetTrainer:
     def __init__(self, run: Run, images: Images, given: Collection[str]) -> None:
         self._run, self._images, self._given = run, images, given
         assert isinstance(run.problem, ImageProblem) and isinstance(run.dataset, Dataset)
-        assert run.dataset.train_origins and run.dataset.test_origins
         # A dataset needs a test image, but the runs here are evaluated by `predict`. Without its
         # origin, it is not reported as a duplicate of itself among the training images.
-        self._dataset = dataclasses.replace(
-            run.dataset.select_test(np.arange(1)),
-            test_origins=None,
-            users=None,
-            train_images=images.pixels,
-            train_labels=images.labels,
-            train_origins=Origins.concatenate(
-                [run.dataset.train_origins, run.dataset.test_origins]
-            ),
-        )
+        pooled = run.dataset.pooled().select_test(np.arange(1))
+        self._dataset = dataclasses.replace(pooled, test_origins=None)
         self._problem = run.problem.with_images(self._dataset)
         self._seen = self._problem.seen
         assert isinstance(self._seen.dataset, Dataset)

@@ -251,11 +251,11 @@ def _prepare(config: Config, given: Collection[str]) -> tuple[Run, tuple[str, ..
 
 def _collect_images(run: Run, names: tuple[str, ...], cross_validate: bool | None) -> Images:
     dataset, config = run.dataset, run.config
-    assert isinstance(dataset, Dataset) and dataset.test_origins
+    assert isinstance(dataset, Dataset)
     assert isinstance(run.data.sites, Sites)
     if cross_validate is None:
         frozen = _is_frozen(config)
-        cross_validate = frozen and dataset.test_origins.drawn
+        cross_validate = frozen and dataset.drawn_test
         if frozen and not cross_validate:
             hosts.note(
                 "note: Testing on the given test images. --cross_validate tests on all images."

@@ -22,10 +22,9 @@ from ccl_jax.data import fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
 from ccl_jax.models import pretrained
 from ccl_jax.network import Speeds, link_file
-from ccl_jax.runs import api, preparation
+from ccl_jax.runs import adapters, api, preparation
 from ccl_jax.runs.adapters.images import sources
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.runs.preparation import own_code, provenance
 from experiments._support import package_code, user_code
 from experiments.study import plan, run_identity
@@ -263,7 +262,7 @@ def _links(config: Config) -> Parts:
 
 
 def _checkpoint(config: Config) -> Parts:
-    return backbones.identity(config)
+    return adapters.of(config).identify_model(config)
 
 
 def _initial_model(config: Config) -> Parts:

@@ -66,7 +66,8 @@ def test_other_groups_are_held_out_whole(tmp_path, dataset, name, setting, units
     write_table(tmp_path / "train.csv", slice(None), name)
     loaded = load(tmp_path, dataset, group_column=setting)
     assert list(map(len, patients_of(loaded))) == [32, 8]
-    assert loaded.train_units is None if units is None else set(loaded.train_units) == units
+    found = loaded.train_origins.units
+    assert found is None if units is None else set(found) == units
 
 
 def test_a_selected_array_must_exist(tmp_path):

@@ -399,7 +399,7 @@ def test_copies_connect_patients_and_are_hidden_from_the_left_out_model():
     pixels = np.random.default_rng(0).integers(0, 255, (6, 2, 2, 3), np.uint8)
     pixels[3], pixels[5] = pixels[0], pixels[2]
     sites, labels, groups = np.repeat([0, 1], 3), np.array([0] * 5 + [1]), np.array([*"pqrsst"])
-    clusters = _images._clusters(pixels, labels, groups)
+    clusters = _images.find_clusters(pixels, labels, groups)
     assert clusters.tolist() == [0, 1, 2, 0, 0, 3]
     images = _images.Images(
         ("x", "y"), ("c", "d"), pixels, groups, labels, sites, groups, np.ones(6, int), clusters
@@ -516,7 +516,13 @@ def test_the_models_without_privacy_have_their_own_defaults(given):
 @pytest.fixture
 def usual_folds(monkeypatch):
     """Gives a private report the folds of the plain one, so that their numbers can be compared."""
-    monkeypatch.setattr(selection, "_has_drawn_test", lambda dataset: False)
+    select = selection.select
+
+    def as_if_given(config, dataset, *options):
+        kept = select(config, dataclasses.replace(dataset, drawn_test=False), *options)
+        return dataclasses.replace(kept, drawn_test=dataset.drawn_test)
+
+    monkeypatch.setattr(selection, "select", as_if_given)
 
 
 @pytest.mark.slow

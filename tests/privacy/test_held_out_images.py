@@ -49,7 +49,7 @@ def test_patients_stay_together_and_a_site_splits_as_its_simulation_does(tmp_pat
     real = site_images.read_site(PRIVATE, root / "a")
     np.testing.assert_array_equal(real.train_images, simulated.train_images)
     assert not set(real.train_origins.groups) & set(real.test_origins.groups)
-    assert real.test_origins.drawn and "each patient is held out" in real.notes[-1]
+    assert real.drawn_test and "each patient is held out" in real.notes[-1]
 
 
 def test_a_given_test_split_is_kept(tmp_path):

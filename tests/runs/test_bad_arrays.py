@@ -42,7 +42,8 @@ def test_reordered_columns_are_refused_and_renamed_ones_are_reported():
         train(TABLE, LABELS, -TABLE.rename(columns=str.upper), LABELS)
 
 
-def test_a_huge_code_for_missing_values_is_not_blamed_on_the_learning_rate():
+@pytest.mark.parametrize("is_task", [False, True])
+def test_a_huge_code_for_missing_values_is_not_blamed_on_the_learning_rate(is_task, registries):
     class Linear(nn.Module):
         @nn.compact
         def __call__(self, x):
@@ -50,5 +51,10 @@ def test_a_huge_code_for_missing_values_is_not_blamed_on_the_learning_rate():
 
     vectors = VECTORS.copy()
     vectors[50, 1] = 1e30
-    with pytest.raises(ValueError, match=r"overflows for a training input with the value 1e\+30"):
-        ccl_jax.train(CONFIG, (vectors, LABELS, -VECTORS, LABELS), model=Linear(), save=False)
+    config, arguments = CONFIG, {"data": (vectors, LABELS, -VECTORS, LABELS), "model": Linear()}
+    if is_task:
+        data = ccl_jax.tasks.TaskData((vectors, LABELS), (-VECTORS, LABELS))
+        ccl_jax.tasks.register("huge", model=Linear())(lambda data_dir: data)
+        config, arguments = ccl_jax.Config(task="huge", agents=2, devices=1), {}
+    with pytest.raises(ValueError, match=r"row 50 of (x_)?train.*has the value 1[.\d]*e\+30"):
+        ccl_jax.train(config, **arguments, save=False)

@@ -239,5 +239,8 @@ def test_an_embedding_receives_integer_tokens():
     with pytest.raises(ValueError, match="accepts only integer inputs"):
         ccl_jax.train(config, (tokens / 2, tokens[:, 0] % 2), model=Model())
     tokens[17, 0] = 300
-    with pytest.raises(ValueError, match="not finite for an input with the value 300"):
+    with pytest.raises(ValueError, match="not finite on row 17 of x_train"):
         ccl_jax.train(config, (tokens, tokens[:, 0] % 2), model=Model())
+    data = (tokens[100:], tokens[100:, 0] % 2, tokens[10:100], tokens[10:100, 0] % 2)
+    with pytest.raises(ValueError, match="not finite on row 7 of x_test"):
+        ccl_jax.train(config, data, model=Model())

@@ -12,7 +12,7 @@ from flax import linen as nn
 import ccl_jax
 from ccl_jax import tasks
 from ccl_jax.runs import trainer
-from ccl_jax.tasks import _bad_examples
+from ccl_jax.runs.preparation import untrained
 from ccl_jax.training.divergence import Diverged
 
 SIZE, ROW = 120, 77
@@ -87,7 +87,7 @@ def test_a_held_out_example_keeps_its_row(register):
 def test_a_short_run_of_a_large_model_checks_extremes_first_and_other_rows_when_it_diverges(
     register, monkeypatch, tmp_path
 ):
-    monkeypatch.setattr(_bad_examples, "_CHEAP_BYTES", 0)
+    monkeypatch.setattr(untrained, "_CHEAP_BYTES", 0)
     with pytest.raises(ValueError, match="on row 77 of train"):
         ccl_jax.prepare(tagging_task(register, "tokens", 10).replace(epochs=1))
 

@@ -145,16 +145,14 @@ def _is_table_of_images(request: Request, place: pathlib.Path) -> bool:
 def decode_folder(request: Request, found: folders.Found) -> AnyKind:
     """Builds the dataset of a folder that has been listed, with ImageNet's normalisation."""
     train, test, names, notes, manifest = found
-    dataset, brightest = _make(request, train, test, names), 255
-    if isinstance(dataset, Dataset):
-        dataset = dataclasses.replace(
-            dataset, train_origins=train.origins, test_origins=test.origins, test_users=test.sites
-        )
-        brightest = int(dataset.train_images.max())
-    else:
-        dataset = dataclasses.replace(
-            dataset, train_groups=train.groups, train_units=train.units, test_groups=test.groups
-        )
+    dataset = dataclasses.replace(
+        _make(request, train, test, names),
+        train_origins=train.origins,
+        test_origins=test.origins,
+        drawn_test=test.drawn,
+        test_users=test.sites,
+    )
+    brightest = int(dataset.train_images.max()) if isinstance(dataset, Dataset) else 255
     on_files = reading_notes(train.paths + test.paths, brightest)
     notes += tuple(f"{request.data_dir}: {note}." for note in on_files)
     notes += manifest.account() if manifest else ()

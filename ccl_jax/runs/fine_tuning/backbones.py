@@ -87,10 +87,6 @@ def identity(config: Config, num_classes: int = 2) -> dict[str, str]:
     """
     if not pretrained.source_of(config.model):
         return {}
-    if config.task is not None:
-        from ccl_jax.tasks.text import checkpoint as of_text  # It imports PyTorch.
-
-        return of_text.identity(config.model)
     checkpoint = _load(config, num_classes)
     values: dict[str, Any] = {
         field.name: value

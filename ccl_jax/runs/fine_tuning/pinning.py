@@ -1,20 +1,22 @@
 """Ties a run to one pretrained checkpoint: records it, finds it again and detects changes.
 
 A run stores `model` as `hub:/ABSOLUTE/FOLDER` or `hub:OWNER/NAME@COMMIT`, and the checkpoint's
-`backbones.identity` as `made_with.pretrained`. An *unpinned* run has the name as it was typed, and
+identity as `made_with.pretrained`. An *unpinned* run has the name as it was typed, and
 only a checksum of the weights.
 """
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from ccl_jax.models import finetuning, hub
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.runs.storage.directory import RunDirectory
 
 _HUB = "hub:"
+
+Identify = Callable[[Config], Mapping[str, str]]
+"""The `Problem.identify_model` of a run."""
 
 
 def pin(config: Config) -> Config:
@@ -41,7 +43,7 @@ def is_compared_by_content(config: Config, directory: RunDirectory) -> bool:
     return bool(_recorded_identity(directory)) and directory.settings()["model"].startswith(_HUB)
 
 
-def pin_for_resume(config: Config, directory: RunDirectory) -> Config:
+def pin_for_resume(config: Config, directory: RunDirectory, identify: Identify) -> Config:
     """The settings with the checkpoint that the stored run started from.
 
     Raises:
@@ -53,7 +55,7 @@ def pin_for_resume(config: Config, directory: RunDirectory) -> Config:
     if config.model in (directory.settings()["model"], repository):
         return pin(config.replace(model=recorded))
     config = pin(config)
-    if config.model != recorded and (changes := _changes(directory, backbones.identity(config))):
+    if config.model != recorded and (changes := _changes(directory, identify(config))):
         raise ValueError(
             f"{directory.path} was started with --model={recorded}, and {config.model} is another "
             f"checkpoint ({_listed(changes)}). Pass the original model, or start a new run with "

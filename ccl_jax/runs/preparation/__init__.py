@@ -9,6 +9,7 @@ provenance, own_code        versions and checksums, which a resumed run must mat
 object_checksums            the checksums of a user's functions
 closed_over                 the checksum of the frozen weights that a model closes over
 agent_groups                the number of agents that fit on an accelerator at once
+untrained                   finds examples outside the range of the model or the loss
 known_problems              warnings about settings that train badly
 """
 

@@ -49,7 +49,7 @@ def stored_run(config: Config) -> RunDirectory | None:
     return next((RunDirectory(x) for x in places if (x / "config.json").exists()), None)
 
 
-def check_directory(config: Config, directory: RunDirectory) -> Config:
+def check_directory(config: Config, directory: RunDirectory, identify: pinning.Identify) -> Config:
     """Checks that a run can start or resume here, and returns its settings with earlier choices.
 
     In the result, a checkpoint of the source `hub` is pinned to a commit or an absolute folder.
@@ -92,7 +92,7 @@ def check_directory(config: Config, directory: RunDirectory) -> Config:
     defaults = {field.name: field.default for field in dataclasses.fields(config)}
     if pinning.is_compared_by_content(config, directory):
         directory.check_same(dataclasses.asdict(config), may_differ | {"model"}, defaults)
-        return pinning.pin_for_resume(config, directory)
+        return pinning.pin_for_resume(config, directory, identify)
     directory.check_same(dataclasses.asdict(config), may_differ, defaults)
     return config
 

@@ -24,6 +24,7 @@ from ccl_jax.runs.preparation import (
     protection,
     provenance,
     run_data,
+    untrained,
 )
 from ccl_jax.runs.preparation._run import Run
 from ccl_jax.runs.preparation.python_objects import Objects
@@ -39,7 +40,7 @@ Divide = Callable[[Config, Problem], tuple[Problem, Data]]
 
 
 def begin(
-    config: Config, objects: Objects, plan: parallel.Plan | None, save: bool
+    config: Config, kind: type[Problem], objects: Objects, plan: parallel.Plan | None, save: bool
 ) -> tuple[Config, RunDirectory]:
     """Makes the checks that need no data. Returns the settings with the choices of a stored run."""
     if config.seeds > 1:
@@ -51,7 +52,7 @@ def begin(
     environment.keep_programs(config.compile_cache)
     if save:
         directory = RunDirectory(config.workdir or _workdir.new_workdir(config))
-        config = _workdir.check_directory(config, directory)
+        config = _workdir.check_directory(config, directory, kind.identify_model)
     else:
         directory, config = unsaved.NoDirectory(), pinning.pin(config)
     trackers.check_installed(["tensorboard"] * config.tensorboard)
@@ -93,7 +94,8 @@ def build(
     steps = data.steps_per_epoch * config.epochs
     run = Run(config, directory, problem, data, plan, procedure, steps, checksums, objects)
     _check_ending(run)
-    run = _balancing.apply(problem.checked(run))
+    problem.check(run)
+    run = _balancing.apply(untrained.checked(run))
     began_secret = config.resume and "privacy" in directory.made_with()
     return run.with_secret_noise() if config.dp_secret is not False or began_secret else run
 

@@ -75,7 +75,13 @@ def _of_devices(run: Run) -> Iterator[str]:
 
 
 def _of_agents(run: Run) -> Iterator[str]:
-    """Yields the warnings that follow from the differences between the agents' data."""
+    """Yields the warnings that follow from the number of agents, and from their data."""
+    if (count := len(run.tested_agents)) < (agents := run.config.agents):
+        yield (
+            f"The local_* values cover a random sample of {count:,} of the {agents:,} agents' models, "
+            "because testing all of them on all test examples would take longer than an epoch. To test "
+            "all, pass --eval_all_agents."
+        )
     sizes = run.partition.sizes
     is_unequal = sizes.max() >= known_problems.LARGE_SHARE * sizes.min() and run.privacy is None
     if run.procedure.choices.algorithm == "all-reduce" and is_unequal:

@@ -27,7 +27,7 @@ from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import pretrained
 from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.fine_tuning import backbones, pinning
+from ccl_jax.runs.fine_tuning import pinning
 from ccl_jax.runs.preparation import own_code
 from ccl_jax.runs.preparation._run import Run
 from ccl_jax.runs.preparation.run_data import Data
@@ -205,19 +205,15 @@ def _arrays_of_graph(topology: Topology) -> Iterator[np.ndarray]:
 def agree(config: Config, checksums: dict[str, dict[str, str]]) -> None:
     """Makes sure that all processes are about to train the same run; a ValueError if they are not."""
     data = checksums["data"]
-    model = _named_for_messages(checksums.get("pretrained", {}))
+    model = shared_model(checksums.get("pretrained", {}))
     hosts.agree(shared_settings(config) | data | model | checksums["own_code"])
 
 
-def shared_model(config: Config, num_classes: int = 2) -> dict[str, str]:
+def shared_model(identity: Mapping[str, str]) -> dict[str, str]:
     """What all sites must have in common of a pretrained model, by the names that messages use.
 
     These are its weights, architecture and preprocessing, but not its path. Empty for other models.
     """
-    return _named_for_messages(backbones.identity(config, num_classes))
-
-
-def _named_for_messages(identity: Mapping[str, str]) -> dict[str, str]:
     return {f"the pretrained model's {name}": value for name, value in identity.items()}
 
 

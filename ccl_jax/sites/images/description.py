@@ -14,7 +14,7 @@ import numpy as np
 from ccl_jax._core import randomness
 from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.data import feeds, partition, site_batches
-from ccl_jax.data.dataset import Dataset, Origins
+from ccl_jax.data.dataset import Dataset, concatenate
 from ccl_jax.data.examples import positions_by
 from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
@@ -29,6 +29,7 @@ from ccl_jax.privacy import (
 )
 from ccl_jax.runs.adapters import images as image_adapter
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.runs.preparation import Run, own_code, provenance, run_data
 from ccl_jax.runs.preparation.location import DataLocation
 from ccl_jax.runs.summary import text_table
@@ -328,9 +329,10 @@ def must_agree(config: Config, dataset: Dataset | None) -> dict[str, Any]:
         height, width, channels = dataset.image_shape
         shared["image size"] = f"{height} x {width} with {channels} channels"
         shared["normalisation"] = [list(dataset.mean), list(dataset.std), dataset.scale]
+    model = backbones.identity(config, 2 if dataset is None else dataset.num_classes)
     return shared | {
         **fingerprints.versions(),
-        **provenance.shared_model(config, 2 if dataset is None else dataset.num_classes),
+        **provenance.shared_model(model),
         # The files may have other names at other sites.
         "the code of the extensions": sorted(own_code.file_checksums(config).values()),
     }
@@ -397,26 +399,19 @@ def divide_site(images: int, agents: int, seed: int, site: int) -> tuple[np.ndar
 
 def _join(own: Sequence[Dataset], names: tuple[str, ...]) -> Dataset:
     """One dataset of those of some sites, one after another, with the classes of all."""
-    parts = []
-    for each in own:
-        number = np.array([names.index(name) for name in each.class_names], np.int32)
-        labels = number[each.train_labels], number[each.test_labels]
-        parts.append((each.train_images, labels[0], each.test_images, labels[1]))
-    train_images, train_labels, test_images, test_labels = map(
-        np.concatenate, zip(*parts, strict=True)
-    )
+
+    def with_all_classes(dataset: Dataset) -> Dataset:
+        number = np.array([names.index(name) for name in dataset.class_names], np.int32)
+        return dataclasses.replace(
+            dataset,
+            train_labels=number[dataset.train_labels],
+            test_labels=number[dataset.test_labels],
+            num_classes=len(names),
+            class_names=names,
+        )
+
     return dataclasses.replace(
-        own[0],
-        train_images=train_images,
-        train_labels=train_labels,
-        test_images=test_images,
-        test_labels=test_labels,
-        num_classes=len(names),
-        class_names=names,
-        users=_join_users(own),
-        test_users=None,
-        train_origins=_join_origins([each.train_origins for each in own]),
-        test_origins=_join_origins([each.test_origins for each in own]),
+        concatenate(list(map(with_all_classes, own))), users=_join_users(own)
     )
 
 
@@ -430,14 +425,6 @@ def _join_users(own: Sequence[Dataset]) -> np.ndarray | None:
         of_site = range(len(each.train_labels)) if users is None else users
         names += [f"{site}/{user}" for user in of_site]
     return np.array(names)
-
-
-def _join_origins(origins: Sequence[Origins | None]) -> Origins | None:
-    """The origins of several sites. At a site without groups, each file is a group of its own."""
-    known = [each for each in origins if each is not None]
-    if len(known) < len(origins):
-        return None
-    return Origins.concatenate(known)
 
 
 def epochs_between_evaluations(data: run_data.Data) -> int:

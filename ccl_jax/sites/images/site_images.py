@@ -1,7 +1,6 @@
 """Reads the images of sites, for a real site or for a simulation of all of them."""
 
 import dataclasses
-import hashlib
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -129,11 +128,3 @@ def _for_training(config: Config, place: Path, dataset: Dataset, omits_tests: bo
         return dataclasses.replace(dataset, mean=IMAGENET_MEAN, std=IMAGENET_STD)
     mean, std = float(np.mean(IMAGENET_MEAN)), float(np.mean(IMAGENET_STD))
     return dataclasses.replace(dataset, mean=(mean,) * channels, std=(std,) * channels)
-
-
-def fingerprints(images: np.ndarray) -> list[bytes | None]:
-    """Returns a digest of the pixels of each image, or None for an image of a single colour."""
-    return [
-        hashlib.sha256(image.tobytes()).digest() if (image != image[0, 0]).any() else None
-        for image in images
-    ]

@@ -97,7 +97,7 @@ def must_agree(config: Config, code: Collection[str], dataset: tasks.TaskDataset
     settings = provenance.shared_settings(config)
     own = {*MAY_DIFFER, *_PATHS, *privacy.OF_EACH_SITE}
     shared = {name: settings[name] for name in settings.keys() - own}
-    shared |= provenance.shared_model(config)
+    shared |= provenance.shared_model(TaskProblem.identify_model(config))
     if dataset.has_schema:
         shared["the schema"] = fingerprint(frames.checksum(dataset.preprocessing), [])
     checksum = fingerprint(frames.checksum(sorted(set(code))), [])

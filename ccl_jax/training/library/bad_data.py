@@ -6,6 +6,7 @@ bad only if every batch with it fails a test. A value is named only if the batch
 """
 
 import bisect
+import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax.experimental import checkify
 
 from ccl_jax import trees
@@ -20,6 +22,7 @@ from ccl_jax._core.batch import Batch
 from ccl_jax._core.constants import Jit
 from ccl_jax.data.examples import Reader
 from ccl_jax.training import scorer, stacks
+from ccl_jax.training.library import arguments
 from ccl_jax.training.library.parameters import Layout
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.scorer import Variables
@@ -33,6 +36,9 @@ Test = Callable[[Batch], np.ndarray]
 """Maps a stack of batches `[batches, batch, ...]` to whether each of them passes."""
 
 _PIECE_BYTES = 4 << 20
+
+# The square of a larger value, such as a code for missing data, is close to the limit of float32.
+_HUGE = 1e15
 
 # A model may treat each column of a table differently. A longer axis is tested as a whole.
 _MAX_COLUMNS = 64
@@ -97,14 +103,36 @@ def loss_test(
             outputs = model.forward(variables, local.inputs)
         return scorer.mean_loss(parts.objective, outputs, local)
 
+    def is_finite(variables: Variables, batch: Batch) -> jax.Array:
+        function = jax.value_and_grad(loss) if with_gradient else loss
+        results = function(layout.trained(variables[0]), variables, batch)
+        return jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(results)]).all()
+
+    return _on_any_model(is_finite, models)
+
+
+def overflow_test(parts: StepParts, variables: Variables) -> Test:
+    """Tests whether the outputs have a gradient of finite norm. That of the loss can be 0 by luck."""
+    layout = Layout(variables[0], parts.trainable)
+
+    def is_finite(variables: Variables, batch: Batch) -> jax.Array:
+        def total(trained: PyTree) -> Any:
+            complete = layout.complete(trained, variables[0]), variables[1]
+            outputs = jax.tree.leaves(parts.outputs(complete, batch.inputs))
+            return sum(x.astype(float).sum() for x in outputs if arguments.is_float(x))
+
+        gradient = jax.grad(total)(layout.trained(variables[0]))
+        return jnp.isfinite(optax.tree.norm(optax.tree.cast(gradient, float)))
+
+    return _on_any_model(is_finite, [variables])
+
+
+def _on_any_model(
+    passes_batch: Callable[[Variables, Batch], jax.Array], models: Sequence[Variables]
+) -> Test:
     @Jit
     def of_stack(variables: Variables, stack: Batch, count: jax.Array) -> jax.Array:
-        def is_finite(batch: Batch) -> jax.Array:
-            function = jax.value_and_grad(loss) if with_gradient else loss
-            results = function(layout.trained(variables[0]), variables, batch)
-            return jnp.stack([jnp.isfinite(x).all() for x in jax.tree.leaves(results)]).all()
-
-        return stacks.map_stack(is_finite, stack, count)
+        return stacks.map_stack(functools.partial(passes_batch, variables), stack, count)
 
     def test(batches: Batch) -> np.ndarray:
         count, size = len(batches.mask), stacks.stack_size(trees.shapes_of_one(batches))
@@ -136,6 +164,13 @@ def sample(examples: Reader, count: int) -> np.ndarray:
     if count >= examples.size:
         return np.arange(examples.size)
     return np.union1d(np.linspace(0, examples.size - 1, count).astype(int), _extreme_rows(examples))
+
+
+def huge_rows(examples: Reader) -> np.ndarray:
+    """Returns some rows with a value that can make a gradient overflow on its own."""
+    rows = _extreme_rows(examples)
+    arrays = _arrays(examples.batch(rows[None])).values()
+    return rows[np.any([_is_huge(x).reshape(len(rows), -1).any(axis=1) for x in arrays], axis=0)]
 
 
 def non_finite_values(examples: Reader) -> Iterator[Finding]:
@@ -206,10 +241,10 @@ def _bad_value(test: Test, batch: Batch, rows: np.ndarray) -> Finding | None:
 
 
 def _suspects(array: np.ndarray) -> np.ndarray:
-    """Returns the flat positions of the non-finite values or the ids. The one to report comes last."""
+    """Returns the flat positions of the ids, or of huge or missing values. The last is reported."""
     values = array.ravel()
     if not _holds_ids(array):
-        return np.flatnonzero(~np.isfinite(values))[::-1]
+        return np.flatnonzero(~np.isfinite(values) | _is_huge(values))[::-1]
     positions = np.flatnonzero((values < 0) | (values > 1))
     return positions[np.argsort(np.abs(values[positions].astype(float)), kind="stable")[::-1]]
 
@@ -223,7 +258,7 @@ def _extreme_rows(examples: Reader) -> np.ndarray:
         piece = np.arange(start, min(start + length, examples.size))
         batch = examples.batch(piece[None])
         bounds = np.hstack([_bounds(x) for x in _arrays(batch).values() if x.size])
-        # Reader of weight 0 have their own columns, so that they do not hide the others.
+        # Examples of weight 0 have their own columns, so that they do not hide the others.
         is_counted = batch.mask.reshape(len(piece), -1).any(axis=1, keepdims=True)
         bounds = np.hstack([np.where(x, bounds, -np.inf) for x in (is_counted, ~is_counted)])
         rows, table = (
@@ -251,6 +286,10 @@ def _arrays(batch: Batch) -> dict[str, np.ndarray]:
             with np.errstate(over="ignore"):
                 arrays[part + jax.tree_util.keystr(path)] = np.asarray(x[0], dtype)
     return arrays
+
+
+def _is_huge(x: np.ndarray) -> np.ndarray:
+    return np.abs(x).astype(float) > _HUGE
 
 
 def _holds_ids(x: np.ndarray) -> bool:

@@ -224,4 +224,5 @@ def test_the_default_rate_keeps_the_features_and_a_stored_run_keeps_its_rate(con
     explicit = prepare(config.replace(lr=0.1)).config
     assert explicit.lr == 0.1
     (tmp_path / "config.json").write_text(json.dumps(dataclasses.asdict(explicit)))
-    assert check_directory(config.replace(resume=True), RunDirectory(tmp_path)).lr == 0.1
+    resumed = config.replace(resume=True)
+    assert check_directory(resumed, RunDirectory(tmp_path), backbones.identity).lr == 0.1

@@ -186,7 +186,8 @@ def test_a_source_of_a_user_is_read_again(tmp_path, monkeypatch):
 def test_sites_compare_content_and_not_paths(tmp_path):
     def compared(folder, classes):
         config = CONFIG.replace(model=f"hub:{tmp_path / folder}")
-        return provenance.shared_settings(config) | provenance.shared_model(config, classes)
+        model = provenance.shared_model(backbones.identity(config, classes))
+        return provenance.shared_settings(config) | model
 
     write(tmp_path / "north")
     shutil.copytree(tmp_path / "north", tmp_path / "south")

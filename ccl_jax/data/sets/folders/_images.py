@@ -48,7 +48,7 @@ class FolderImages:
     def origins(self) -> Origins:
         """The files and groups, as a `Dataset` keeps them."""
         files = np.array([str(path) for path in self.paths])
-        return Origins(files, self.groups, self.drawn, self.units, self.identifiers)
+        return Origins(files, self.groups, self.units, self.identifiers)
 
 
 class Found(NamedTuple):

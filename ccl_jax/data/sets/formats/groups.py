@@ -87,4 +87,4 @@ def _origins(prefix: str, groups: Sequence[linking.Group | None], notes: list[st
     if alone := np.count_nonzero(units == IMAGE):
         notes.append(f"{alone:,} images have no patient. Each forms its own group.")
     are_patients = (units == PATIENT).all()
-    return Origins(np.array(files), names, False, None if are_patients else units, identifiers)
+    return Origins(np.array(files), names, None if are_patients else units, identifiers)

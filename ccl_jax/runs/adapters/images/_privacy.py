@@ -62,7 +62,7 @@ def _units(dataset: AnyDataset, data: Data) -> set[str]:
     """Returns what the groups of the training images are."""
     if data.groups is None:
         return {IMAGE}
-    if (units := dataset.train_units) is not None:
+    if dataset.train_origins is not None and (units := dataset.train_origins.units) is not None:
         return set(units[np.concatenate(data.local_shards)].tolist())
     # The users of a folder of images are its sites.
     are_sites = dataset.train_groups is None and dataset.name.startswith("folder")

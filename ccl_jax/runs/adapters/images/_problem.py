@@ -22,7 +22,7 @@ from ccl_jax.data import (
     partition,
 )
 from ccl_jax.data.dataset import DatasetInfo, renumber
-from ccl_jax.data.examples import Reader
+from ccl_jax.data.examples import Examples, Reader
 from ccl_jax.data.feeds import Feed
 from ccl_jax.data.partition import Partition
 from ccl_jax.models import finetuning, pretrained
@@ -48,6 +48,7 @@ from ccl_jax.runs.problem import Learner, Problem, Request, Start, Testing, make
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.training import as_functional, initial_state, metrics
 from ccl_jax.training.progress import Row
+from ccl_jax.training.scorer import Variables
 
 _PERSONAL_BATCH_SIZE = 32
 
@@ -94,7 +95,7 @@ class ImageProblem(Problem):
         privacy.check_centring(config)
         directory = RunDirectory(config.workdir or "")
         if config.resume and pinning.is_compared_by_content(config, directory):
-            config = pinning.pin_for_resume(config, directory)
+            config = pinning.pin_for_resume(config, directory, cls.identify_model)
         image_model.make_model(config, num_classes=2)
         augment.make(config.augment)
 
@@ -102,6 +103,10 @@ class ImageProblem(Problem):
     def fine_tuning_rate(cls, config: Config) -> float:
         # Clipping shrinks private gradients, so private runs keep the higher rate.
         return finetuning.learning_rate(config.train) if config.dp_epsilon is None else config.lr
+
+    @classmethod
+    def identify_model(cls, config: Config) -> dict[str, str]:
+        return backbones.identity(config)
 
     @classmethod
     def read(cls, config: Config) -> AnyDataset:
@@ -216,7 +221,6 @@ class ImageProblem(Problem):
         image_model.prepare_memory(model, dataset.image_shape, batch_size)
         if self._request.module is not None:
             image_model.check_logits(model, dataset.image_shape, dataset.num_classes)
-        in_memory.check_range(model, config, dataset)
         augment.make(config.augment, dataset.image_shape[:2])
 
     def pretrained_checksums(self) -> tuple[str | None, dict[str, str]]:
@@ -270,11 +274,25 @@ class ImageProblem(Problem):
     def activation_bytes(self, batch_size: int) -> int:
         return models.forward_bytes(self.seen.model, self.seen.dataset.image_shape, batch_size)
 
+    def untrained_variables(self) -> Variables | None:
+        if not isinstance(self.dataset, in_memory.FloatDataset):
+            return None
+        return self._draw(jax.random.key(self.config.seed), None)[0]
+
+    def locate(self, examples: Examples, position: int) -> str:
+        origins = (
+            self.dataset.train_origins if examples is self.train else self.dataset.test_origins
+        )
+        return in_memory.locate(origins, position)
+
+    @functools.cached_property
+    def _draw(self) -> Callable[..., tuple[Variables, jax.Array]]:
+        return initial_state.make_draw(self.seen.model, self.seen.dataset.image_shape)
+
     def start(self, run: Run) -> Start:
-        config, (model, dataset) = run.config, self.seen
+        config, dataset = run.config, self.seen.dataset
         params = first_classifier.initial_params(config, self.seen, run.data)
-        key = jax.random.key(config.seed)
-        variables, key = initial_state.draw(model, dataset.image_shape, key, params)
+        variables, key = self._draw(jax.random.key(config.seed), params)
         if config.init_from:
             earlier, drawn = self._request.earlier(), self.predictor.join(*variables)
             variables = self.predictor.split(

@@ -10,7 +10,6 @@ from typing import Any
 
 import jax
 import numpy as np
-import optax
 
 from ccl_jax import models, trees
 from ccl_jax._core import messages
@@ -18,6 +17,7 @@ from ccl_jax.data import copies, datasets, image_readers, missing_values, splits
 from ccl_jax.data.dataset import (
     Dataset,
     DatasetInfo,
+    Origins,
     StreamedDataset,
 )
 from ccl_jax.data.sets import own
@@ -31,9 +31,6 @@ _FORMS = "Pass (x, y), (x_train, y_train, x_test, y_test) or a ccl_jax.data.data
 
 # Inputs are stored as float32, which represents all integers below this one.
 _MAX_TOKEN = 2**24
-
-# Only an input above this, such as a code for missing values, can make a gradient overflow on its own.
-_HUGE_INPUT = 1e15
 
 
 class FloatDataset(Dataset):
@@ -80,14 +77,15 @@ def as_dataset(data: Any, separates: bool = True) -> Dataset | StreamedDataset:
     subjects = ["y_train", "y_test"][: len(labels)]
     labels, names = arrays.to_labels(subjects, labels, None)
     class_names = arrays.all_names(labels, names)
-    has_test = len(inputs) == 2
+    has_test, rows = len(inputs) == 2, [np.arange(len(x)) for x in inputs]
     if not has_test:
         is_test = splits.by_class(labels[0])
         if separates and not _are_pixels(inputs[0]):  # As for the rows of a table.
-            rows = image_readers.InMemory("x", inputs[0].astype(np.float32, copy=False), labels[0])
-            is_test = splits.unite(is_test, copies.find([rows])[0], groups=None)
-        inputs = [inputs[0][~is_test], inputs[0][is_test]]
-        labels = [labels[0][~is_test], labels[0][is_test]]
+            reader = image_readers.InMemory(
+                "x", inputs[0].astype(np.float32, copy=False), labels[0]
+            )
+            is_test = splits.unite(is_test, copies.find([reader])[0], groups=None)
+        inputs, labels, rows = ([x[0][~is_test], x[0][is_test]] for x in (inputs, labels, rows))
 
     if all(map(_are_pixels, inputs)):
         train, test = (to_image_layout(x).astype(np.uint8, copy=False) for x in inputs)
@@ -109,8 +107,17 @@ def as_dataset(data: Any, separates: bool = True) -> Dataset | StreamedDataset:
         scale=1.0,
         class_names=class_names,
         notes=tuple(notes),
+        train_origins=Origins(rows[0]),
+        # Negative numbers tell the rows of x_test from those that are held out of x_train.
+        test_origins=Origins(~rows[1] if has_test else rows[1]),
         drawn_test=not has_test,
     )
+
+
+def locate(origins: Origins, position: int) -> str:
+    """Returns where a user finds an example of a `FloatDataset`."""
+    row = origins.files[position]
+    return f"row {~row} of x_test" if row < 0 else f"row {row} of x_train"
 
 
 def separates_copies(config: Config) -> bool:
@@ -221,49 +228,6 @@ def fit_model(model: Any, config: Config, dataset: Dataset | StreamedDataset | D
             f"{_MAX_TOKEN:,}, or use make_train_step, which keeps the dtype of the inputs."
         )
     return tokens
-
-
-def check_range(model: Any, config: Config, dataset: Dataset | StreamedDataset) -> None:
-    """Raises ValueError if the untrained model fails on the lowest or the highest input.
-
-    Training would report such a value as a divergence, which no learning rate can avoid.
-    """
-    if not isinstance(dataset, FloatDataset) or config.on_divergence == "skip":
-        return
-    values, examples = [], []
-    for x in (dataset.train_images, dataset.test_images):
-        for position in (x.argmin(), x.argmax()):
-            values.append(x.flat[position])
-            examples.append(x[position // x[0].size])
-
-    def initial_variables() -> tuple[Any, Any]:
-        return models.init(model, jax.random.key(config.seed), dataset.image_shape)
-
-    def logits(inputs: jax.Array) -> jax.Array:
-        return models.apply_eval(model, *initial_variables(), inputs)[1]
-
-    def gradient_norm(inputs: jax.Array) -> jax.Array:
-        params, state = initial_variables()
-        gradient = jax.grad(lambda x: models.apply_eval(model, x, state, inputs)[1].sum())
-        return optax.tree.norm(gradient(params))
-
-    # Only one example at a time, because a model may mix the examples of a batch.
-    apply = jax.jit(logits)
-    for value, example in zip(values, examples, strict=True):
-        # A normalization may be undefined for zeros, but only until the first update.
-        if example.any() and not np.isfinite(apply(example[None])).all():
-            raise ValueError(
-                f"The untrained model's outputs are not finite for an input with the value {value:g}. "
-                "Correct or remove inputs outside the model's range, such as tokens beyond its "
-                "embedding."
-            )
-
-    for value, example in zip(values[:2], examples, strict=False):
-        if abs(value) > _HUGE_INPUT and not np.isfinite(jax.jit(gradient_norm)(example[None])):
-            raise ValueError(
-                f"The untrained model's gradient overflows for a training input with the value "
-                f"{value:g}. Correct or remove such inputs, which may stand for missing values."
-            )
 
 
 def _accepts(model: VectorModel, shape: tuple[int, ...]) -> bool:

@@ -25,9 +25,9 @@ def select(config: Config, dataset: Any, omits_tests: bool = True) -> Any:
         omits_tests=omits_tests,
     )
     # A reader's draw takes a fifth of each class, so removing one image would move others across it.
-    is_redrawn = rules.is_private and _has_drawn_test(dataset)
+    is_redrawn = rules.is_private and dataset.drawn_test
     if is_redrawn:
-        dataset = _pooled(dataset)
+        dataset = dataset.pooled()
     train, test = _examples(dataset, rules.separates, rules.is_private)
     notes = []
     if is_redrawn:
@@ -35,8 +35,8 @@ def select(config: Config, dataset: Any, omits_tests: bool = True) -> Any:
         notes.append(_describe_redraw(dataset, train, test))
     selected = splits.select(train, test, rules)
     dataset = _with_examples(dataset, selected._replace(notes=(*notes, *selected.notes)))
-    if is_redrawn and not rules.validation and dataset.test_origins is not None:
-        return dataclasses.replace(dataset, test_origins=dataset.test_origins._replace(drawn=True))
+    if is_redrawn and not rules.validation:
+        return dataclasses.replace(dataset, drawn_test=True)
     return dataset
 
 
@@ -61,7 +61,7 @@ def _examples(
     train, test = image_readers.examples_of(dataset)
     if with_copies:
         train.contents, test.contents = image_readers.find_copies(dataset)
-    if with_names and isinstance(dataset, Dataset) and dataset.train_origins is not None:
+    if with_names and dataset.train_origins is not None:
         # The usual spelling of an identifier depends on other images, but its key does not.
         _, _, identifiers = dataset.train_origins.group_columns()
         train.names = np.array(
@@ -73,10 +73,8 @@ def _examples(
 def _with_examples(dataset: Any, selected: splits.Selection) -> Any:
     train, test, notes = selected
     if train.groups is None and dataset.train_groups is not None:  # The split has dissolved them.
-        lost = (
-            ("train_origins", "test_origins") if isinstance(dataset, Dataset) else ("train_groups",)
-        )
-        dataset = dataclasses.replace(dataset, **dict.fromkeys(lost))
+        origins = Origins(dataset.train_origins.files)
+        dataset = dataclasses.replace(dataset, train_origins=origins)
     if test.source is train.source:
         dataset = dataset.select(train.rows, test.rows)
     else:
@@ -94,34 +92,11 @@ def _is_own(config: Config, dataset: AnyDataset) -> bool:
     return is_array or dataset.name in OWN or dataset.name.startswith("hub:")
 
 
-def _has_drawn_test(dataset: Dataset) -> bool:
-    return dataset.drawn_test or bool(dataset.test_origins and dataset.test_origins.drawn)
-
-
 def _describe_redraw(pooled: Dataset, train: Examples, test: Examples) -> str:
     unit = "image" if train.groups is None else "patient"
-    if pooled.train_units is not None:
-        unit = " or ".join(np.unique(pooled.train_units[train.rows]))
+    if pooled.train_origins is not None and (units := pooled.train_origins.units) is not None:
+        unit = " or ".join(np.unique(units[train.rows]))
     return (
         f"Because the run is private, each {unit} is held out with probability {splits.TEST_PART:.0%}, "
         f"independently of the others. This gives {train.size:,} training and {test.size:,} test images."
-    )
-
-
-def _pooled(dataset: Dataset) -> Dataset:
-    """Returns a dataset whose training images are all images."""
-
-    def both(train: np.ndarray | None, test: np.ndarray | None) -> np.ndarray | None:
-        return None if train is None or test is None else np.concatenate([train, test])
-
-    origins, train, test = None, dataset.train_origins, dataset.test_origins
-    if train is not None and test is not None:
-        origins = Origins.concatenate([train, test])
-    return dataclasses.replace(
-        dataset,
-        train_images=np.concatenate([dataset.train_images, dataset.test_images]),
-        train_labels=np.concatenate([dataset.train_labels, dataset.test_labels]),
-        users=both(dataset.users, dataset.test_users),
-        test_users=None,
-        train_origins=origins,
     )

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from ccl_jax.data import images
-from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
+from ccl_jax.data.dataset import Dataset, ImageStore
 from ccl_jax.data.sets.file_names import is_image, part_of
 from ccl_jax.runs.adapters.images.sources import AnyDataset
 from ccl_jax.runs.config import OWN, Config
@@ -102,15 +102,10 @@ def _of_sample(store: ImageStore) -> Iterator[str]:
 
 def _files(dataset: AnyDataset) -> tuple[Path, list[str], list[str]] | None:
     """Returns the folder of a user's own images, and the training and test files relative to it."""
-    if not dataset.name.startswith("folder"):
+    train, test = dataset.train_origins, dataset.test_origins
+    if not dataset.name.startswith("folder") or train is None or test is None:
         return None
-    if isinstance(dataset, StreamedDataset):
-        train, test = (map(x.name, range(len(x.labels))) for x in (dataset.train, dataset.test))
-    elif dataset.train_origins and dataset.test_origins:
-        train, test = dataset.train_origins.files.tolist(), dataset.test_origins.files.tolist()
-    else:
-        return None
-    training, testing = list(map(os.path.abspath, train)), list(map(os.path.abspath, test))
+    training, testing = (list(map(os.path.abspath, x.files.tolist())) for x in (train, test))
     root = os.path.commonpath([*training, *testing])
     return Path(root), [x[len(root) + 1 :] for x in training], [x[len(root) + 1 :] for x in testing]
 
@@ -123,7 +118,7 @@ def _has_plain_split(stored: Mapping[str, Any], dataset: AnyDataset) -> bool:
         has_tables = not all(is_image(file) for file in root.rglob("[!.]*") if file.is_file())
     else:
         has_tables = "folder" in dataset.name  # Joined domains do not keep their files.
-        is_given = not (has_tables or getattr(dataset, "drawn_test", False))
+        is_given = not (has_tables or dataset.drawn_test)
     if is_given and not stored.get("validation"):
         return True
     return not has_tables and dataset.train_groups is None and stored.get("dp_epsilon") is None

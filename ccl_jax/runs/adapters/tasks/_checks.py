@@ -1,21 +1,19 @@
 """Initializes the model of a task, and checks it against the data before training."""
 
-import contextlib
 import math
 import warnings
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
-from ccl_jax import privacy, tasks, trees
+from ccl_jax import privacy, trees
 from ccl_jax._core.batch import Batch
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.preparation.untrained import blaming
 from ccl_jax.tasks import Task, TaskDataset
 from ccl_jax.training import FunctionalModel, class_metrics, scorer
-from ccl_jax.training.evaluation import Untrained
 from ccl_jax.training.library import arguments, examples, loss_checks, step_parts
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.scorer import Variables
@@ -42,7 +40,7 @@ class InitialModel(NamedTuple):
 def initialize(task: Task, dataset: TaskDataset, seed: int) -> InitialModel:
     """Draws the initial parameters, and checks that the model accepts the training inputs."""
     inputs = dataset.train.example_inputs()
-    with _blaming(f"The model of the task {task.name} fails on the inputs {_form(inputs)}"):
+    with blaming(f"The model of the task {task.name} fails on the inputs {_form(inputs)}"):
         model, params, model_state = task.init(jax.random.key(seed), inputs)
         variables = step_parts.initial_variables(params, model_state)
         outputs = jax.eval_shape(model.forward, variables, inputs)
@@ -73,7 +71,7 @@ def gaps_of_start(config: Config, task: Task, initial: InitialModel) -> tuple[st
     if config.init_from:
         return ()
     zeros = jax.tree.map(np.zeros_like, initial.inputs)
-    with _blaming(f"The model of the task {task.name} cannot be initialized from zeros"):
+    with blaming(f"The model of the task {task.name} cannot be initialized from zeros"):
         _, params, model_state = task.init(jax.random.key(config.seed), zeros)
     both = trees.to_plain((initial.variables, step_parts.initial_variables(params, model_state)))
     of_example, of_zeros = ([np.asarray(x).tobytes() for x in jax.tree.leaves(y)] for y in both)
@@ -104,7 +102,7 @@ def _count_logits(task: Task, dataset: TaskDataset, outputs: PyTree) -> int:
 
 
 def of_training(run: Run, parts: StepParts, initial: InitialModel, trained: Variables) -> list[str]:
-    """Checks the loss and the examples with the untrained model, and returns the warnings.
+    """Checks the shapes of the model and the loss, and returns the warnings.
 
     Args:
       run: The run.
@@ -112,49 +110,16 @@ def of_training(run: Run, parts: StepParts, initial: InitialModel, trained: Vari
       initial: The untrained model.
       trained: Its variables without the frozen parameters.
     """
-    config, data, dataset = run.config, run.data, run.dataset
-    with _blaming(f"The task {dataset.name} cannot be trained"):
+    dataset = run.dataset
+    with blaming(f"The task {dataset.name} cannot be trained"):
         with warnings.catch_warnings(record=True) as problems:
             warnings.simplefilter("always", UserWarning)
             parts.check_model(*jax.eval_shape(lambda: (initial.variables, initial.inputs)))
-        batch = dataset.train.batch(np.zeros((1, data.padded_batch_size), int))
+        batch = dataset.train.batch(np.zeros((1, run.data.padded_batch_size), int))
         scorer.Scorer(run.parts, trained, batch, ())
         if run.privacy is not None:
             _check_private_loss(dataset.task, initial, batch)
-        samples = run.steps * config.agents * data.padded_batch_size
-        bad_example = tasks.bad_examples.before_training(
-            run.parts, trained, dataset, data.padded_batch_size, samples
-        )
-    notes = [str(problem.message) for problem in problems if problem.category is UserWarning]
-    if bad_example and config.on_divergence != "skip":
-        raise ValueError(bad_example)
-    if bad_example:
-        notes.append(
-            f"{bad_example} With --on_divergence=skip, every step that draws this example is skipped."
-        )
-    if (count := len(run.tested_agents)) < config.agents:
-        notes.append(
-            f"The local_* values cover a random sample of {count:,} of the {config.agents:,} agents' "
-            "models, because testing all of them on all test examples would take longer than an epoch. "
-            "To test all, pass --eval_all_agents."
-        )
-    return notes
-
-
-def of_untrained(run: Run, trained: Variables) -> Untrained:
-    """Evaluates the untrained model. If that fails, the error names any test example that causes it."""
-    try:
-        return _evaluate(run, trained)
-    except ValueError as error:
-        bad_example = None
-        with contextlib.suppress(Exception):  # The model may not accept the test examples at all.
-            batch_size = run.dataset.task.eval_batch_size
-            bad_example = tasks.bad_examples.in_test_set(
-                run.parts, trained, run.dataset, batch_size
-            )
-        if bad_example is None:
-            raise
-        raise ValueError(bad_example) from error
+    return [str(problem.message) for problem in problems if problem.category is UserWarning]
 
 
 def _check_private_loss(task: Task, initial: InitialModel, batch: Batch) -> None:
@@ -162,26 +127,6 @@ def _check_private_loss(task: Task, initial: InitialModel, batch: Batch) -> None
     outputs = jax.eval_shape(initial.model.forward, initial.variables, inputs)
     if task.loss_fn is not None:
         loss_checks.check_private(task.loss_fn, outputs, targets)
-
-
-def _evaluate(run: Run, trained: Variables) -> Untrained:
-    dataset, test = run.dataset, run.dataset.test
-    kind = "validation" if run.config.validation else "test"
-    with _blaming(f"The task {dataset.name} cannot be evaluated on its {kind} examples"):
-        evaluator = run.evaluation.evaluator
-        if run.data.is_simulated:  # This compiles the executable of all later evaluations.
-            results = evaluator(trees.stack(trained, run.config.agents))
-        else:
-            results = evaluator.of_one(trained)
-        has_one_class = test.labels is not None and len(np.unique(test.labels)) == 1
-        untrained = run.evaluation.of_untrained(results, dataset.is_one_site or has_one_class)
-    if not math.isfinite(loss := untrained.scores["loss"]):
-        raise ValueError(
-            f"The loss of the untrained model is {loss} on the {test.size:,} held-out examples of the "
-            f"task {dataset.name}. Check the loss, the scale of the inputs, and that some weights are "
-            "above 0."
-        )
-    return untrained
 
 
 def chance(task: Task, untrained: dict[str, float], num_classes: int | None) -> dict[str, float]:
@@ -196,17 +141,6 @@ def chance(task: Task, untrained: dict[str, float], num_classes: int | None) -> 
         if math.isfinite(level):
             levels |= dict.fromkeys(metric.keys, float(level))
     return levels
-
-
-@contextlib.contextmanager
-def _blaming(problem: str) -> Iterator[None]:
-    """Turns any error of the user's functions into one message."""
-    try:
-        yield
-    except Exception as error:
-        kind = "" if type(error) is ValueError else f"{type(error).__name__}: "
-        first_paragraph = " ".join(str(error).strip().partition("\n\n")[0].split())
-        raise ValueError(f"{problem}: {kind}{first_paragraph}") from error
 
 
 def _form(tree: PyTree) -> str:

@@ -13,13 +13,15 @@ import numpy as np
 from ccl_jax import privacy, tasks, trees
 from ccl_jax._core.names import look_up
 from ccl_jax.data import partition
+from ccl_jax.data.examples import Examples
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import hosts
+from ccl_jax.models import pretrained
 from ccl_jax.runs.adapters.tasks import _checks, _clients, _earlier_model, _privacy, reading
 from ccl_jax.runs.adapters.tasks._predictor import TaskPredictor
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import BY_CLIENT, TASK, Config
-from ccl_jax.runs.fine_tuning import backbones, pinning
+from ccl_jax.runs.fine_tuning import pinning
 from ccl_jax.runs.preparation import Run, closed_over, object_checksums, protection, provenance
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.problem import Learner, Problem, Request, Start, Testing
@@ -60,7 +62,7 @@ class TaskProblem(Problem):
         self.train, self.test, self.notes = dataset.train, dataset.test, dataset.notes
         self.class_names = dataset.class_names(self.initial.num_classes or 0)
         self.client_names, self.releases = dataset.client_names, dataset.releases
-        self.model, self.loss_fn = task.model, task.loss_fn
+        self.model, self.loss_fn, self.subject = task.model, task.loss_fn, f"task {task.name}"
         self.steps_per_epoch = task.length.steps if task.length else None
         self._is_resumed = config.resume and Checkpoints(request.directory.checkpoints).steps()
         self._layout = Layout(
@@ -110,6 +112,14 @@ class TaskProblem(Problem):
         return tasks.text.learning_rate(config.train, choices.is_adaptive)
 
     @classmethod
+    def identify_model(cls, config: Config) -> dict[str, str]:
+        if not pretrained.source_of(config.model):
+            return {}
+        from ccl_jax.tasks.text import checkpoint  # It imports PyTorch.
+
+        return checkpoint.identity(config.model)
+
+    @classmethod
     def read(cls, config: Config) -> TaskDataset:
         return reading.read(config)
 
@@ -134,7 +144,7 @@ class TaskProblem(Problem):
         # The directory of a real site has no config.json with checksums to compare.
         has_checksums = (files.path / "config.json").exists()
         if has_checksums:
-            pinning.check_unchanged(files, backbones.identity(config))
+            pinning.check_unchanged(files, cls.identify_model(config))
         if module is not None:
             raise ValueError(f"The task {config.task} has its own model. Omit `model`.")
         stored = task_file.read(files) or task_file.TaskFile((), {}, None)
@@ -196,9 +206,6 @@ class TaskProblem(Problem):
             gaps=terms.gaps + _checks.gaps_of_start(config, self.task, self._drawn)
         )
 
-    def pretrained_checksums(self) -> tuple[str | None, dict[str, str]]:
-        return None, backbones.identity(self.config)
-
     def has_own_model(self, checksums: Mapping[str, Mapping[str, str]]) -> bool:
         return bool(checksums["own_code"])
 
@@ -234,7 +241,8 @@ class TaskProblem(Problem):
 
     @property
     def testing(self) -> Testing:
-        return Testing(self.task.eval_batch_size, self.task.metrics)
+        task = self.task
+        return Testing(task.eval_batch_size, task.metrics, is_at_one_site=self.dataset.is_one_site)
 
     @functools.cached_property
     def predictor(self) -> TaskPredictor:
@@ -248,10 +256,15 @@ class TaskProblem(Problem):
             run.parts, model=model, trainable=model.trainable or self.task.trainable
         )
 
-    def checked(self, run: Run) -> Run:
-        trained = self._trained(self.initial.variables)
+    def check(self, run: Run) -> None:
+        trained = self.untrained_variables()
         self._warnings = _checks.of_training(run, self.parts_of(run), self.initial, trained)
-        return dataclasses.replace(run, untrained=_checks.of_untrained(run, trained))
+
+    def untrained_variables(self) -> Variables:
+        return self._trained(self.initial.variables)
+
+    def locate(self, examples: Examples, position: int) -> str:
+        return f"{self.dataset.locate(examples, position)} of the {self.subject}"
 
     def initial_variables(self) -> Variables:
         """Returns one agent's `(params, model_state)` before the first step, with the frozen ones."""
@@ -267,7 +280,7 @@ class TaskProblem(Problem):
         return self._layout.select(variables[0]), variables[1]
 
     def describe(self, size: str) -> str:
-        return f"task {self.task.name}, {size}"
+        return f"{self.subject}, {size}"
 
     def warnings(self, run: Run) -> list[str]:
         if not self.config.init_from:
@@ -301,12 +314,6 @@ class TaskProblem(Problem):
         is_written = self._is_resumed and frozen_file.checksums(run.directory)
         if run.is_saved and not is_written:
             frozen_file.write(run.directory, self.learner.frozen, identity)
-
-    def explain_divergence(self, run: Run, positions: np.ndarray) -> str | None:
-        untrained, batch_size = self._trained(self.initial.variables), run.data.padded_batch_size
-        return tasks.bad_examples.after_divergence(
-            run.parts, untrained, self.dataset, batch_size, positions
-        )
 
     def summary_entries(self) -> dict[str, Any]:
         return {"task": self.task.name, "metrics": [x.to_json() for x in self.task.metrics]}
