@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 import jax
 import numpy as np
 
-from ccl_jax.data.examples import Reader
+from ccl_jax.data.examples import Reader, positions_by
 
 NONE = 0
 """The key of an example that cannot be a copy, such as a blank image."""
@@ -24,6 +24,9 @@ _COMMON = 0.1
 
 # The estimate misses some dependence between columns, so this multiple of it counts as chance.
 _MARGIN = 3
+
+# The counts of so many distinct examples can show oversampling, even if equal ones are common.
+_FEWEST_EXAMPLES = 10
 
 
 def keys_of(records: Iterable[bytes]) -> np.ndarray:
@@ -57,7 +60,8 @@ def unless_by_chance(keys: np.ndarray, values_of: Callable[[np.ndarray], np.ndar
 
     Args:
       keys: `[n]` integers that are equal for equal examples.
-      values_of: Maps sorted positions to the `[positions, columns]` numbers of these examples.
+      values_of: Maps sorted positions to the `[positions, columns]` numbers of these examples. The
+        last column is the target.
     """
     distinct, first, counts = np.unique(keys, return_index=True, return_counts=True)
     first, counts = first[distinct != NONE], counts[distinct != NONE]
@@ -66,17 +70,23 @@ def unless_by_chance(keys: np.ndarray, values_of: Callable[[np.ndarray], np.ndar
     # Only distinct examples enter the estimates, so that copies cannot make themselves look likely.
     limit = max(2, _MAX_SAMPLED_VALUES // values_of(first[:1]).size)
     most_repeated = first[np.lexsort((first, -counts))[: min(limit, np.count_nonzero(counts > 1))]]
-    sample = np.union1d(np.sort(first)[:: math.ceil(len(first) / limit)], most_repeated)
-    crowding, probability = _chances(np.nan_to_num(values_of(sample)))
+    spaced = np.sort(first)[:: math.ceil(len(first) / limit)]
+    sample = np.union1d(spaced, most_repeated)
+    values = np.nan_to_num(values_of(sample))
+    crowding, probability = _chances(values)
+    targets = _oversampled(values[np.isin(sample, spaced)], _occurrences(keys)[spaced], len(first))
+    is_copy = np.isin(keys, keys[sample[np.isin(values[:, -1], targets)]])
+    if len(first) >= _FEWEST_EXAMPLES and np.gcd.reduce(counts) > 1:  # The whole set is repeated.
+        is_copy |= ~np.isin(keys, keys[sample[np.isinf(crowding)]])
 
     # Only repeats of isolated examples show that there are copies.
     repeats = (counts - 1)[~np.isin(first, sample[crowding >= _COMMON])].sum()
     share = (len(first) - 1) * probability
     expected = share * len(first) / 2
-    if share >= _COMMON or repeats <= _MARGIN * (expected + math.sqrt(expected)):
-        return np.full_like(keys, NONE)
-    # Moving all occurrences of a very common example to one side would distort the test.
-    return np.where(np.isin(keys, keys[sample[crowding >= 1]]), NONE, keys)
+    if share < _COMMON and repeats > _MARGIN * (expected + math.sqrt(expected)):
+        # Moving all occurrences of a very common example to one side would distort the test.
+        is_copy |= ~np.isin(keys, keys[sample[crowding >= 1]])
+    return np.where(is_copy, keys, NONE)
 
 
 def without_placeholders(keys: np.ndarray, labels: np.ndarray) -> np.ndarray:
@@ -97,6 +107,21 @@ def most(keys: np.ndarray, holders: np.ndarray | None = None) -> int:
 def _values(reader: Reader, rows: np.ndarray) -> np.ndarray:
     leaves = jax.tree.leaves(reader.take(rows)[:2])
     return np.concatenate([np.real(x).reshape(len(x), -1).astype(float) for x in leaves], axis=1)
+
+
+def _oversampled(values: np.ndarray, counts: np.ndarray, distinct: int) -> list[float]:
+    """Returns the classes that lack single examples, given a sample of all `distinct` ones.
+
+    Chance leaves many examples single, until a class has nearly all that its columns allow.
+    """
+    found, is_single = [], counts == 1
+    for target, rows in positions_by(values[:, -1]).items():
+        if not _FEWEST_EXAMPLES <= len(rows) < len(values):
+            continue
+        if is_single[rows].mean() < 0.1 and np.delete(is_single, rows).mean() > 0.25:
+            filled = len(rows) * distinct / len(values) * _chances(values[rows])[1]
+            found += [target] if filled < 0.5 else []
+    return found
 
 
 def _chances(values: np.ndarray) -> tuple[np.ndarray, float]:

@@ -46,6 +46,7 @@ class Rules:
       fewest_clients: If the clients become agents, their number; otherwise 0.
       separates: Whether to separate copies, and groups that the data have on both sides. A published
         split stays as it is.
+      moves_copies: Whether a random split moves copies to one side, instead of omitting them.
       omits_tests: Whether a private run omits the test examples that have a copy in training.
     """
 
@@ -57,6 +58,7 @@ class Rules:
     by_client: bool = False
     fewest_clients: int = 0
     separates: bool = True
+    moves_copies: bool = True
     omits_tests: bool = True
 
 
@@ -137,22 +139,28 @@ def describe_by_class(place: object, by_group: bool = False) -> str:
     )
 
 
+def describe_leak(train: Examples, test: Examples) -> list[str]:
+    """Returns a warning if the split of a stored run has left copies on both sides."""
+    if not (shared := _overlap(test, [train])[0].sum()):
+        return []
+    return [
+        f"{shared:,} of {test.size:,} test examples are copies of training examples, so the scores "
+        "are too high. This run keeps the split with which it began; a new run separates them."
+    ]
+
+
 def describe_copies(train: Examples, test: Examples) -> list[str]:
     """Returns a note on the copies that remain after `select`."""
     if train.copies is None or test.copies is None:
         return []
-    if shared := _overlap(test, [train])[0].sum():
-        return [
-            f"{shared:,} of {test.size:,} test examples are copies of training examples, so the scores "
-            "are too high. This run keeps the split with which it began; a new run separates them."
-        ]
     keys = np.concatenate([train.copies, test.copies])
     keys = keys[keys != copies.NONE]
     if not (repeats := len(keys) - len(np.unique(keys))):
         return []
-    return [
+    return describe_leak(train, test) or [
         f"{repeats:,} of {train.size + test.size:,} examples are copies of others, and are on the same "
-        "side of the split. If they are different people, add an identifier column or train_groups."
+        f"side of the split, which holds out {test.size:,}. If they are different people, add an "
+        "identifier column or train_groups."
     ]
 
 
@@ -282,9 +290,10 @@ def _hold_out(
         is_held = _by_hash(examples, fraction, salt, rules)
     elif rules.by_client:
         is_held = _by_client(examples, fraction, seed)
-        is_held = unite(is_held, examples.copies if rules.separates else None, examples.groups)
     else:
         is_held = _at_random(examples, fraction, seed, keeps_clients=bool(rules.fewest_clients))
+    if rules.separates and rules.moves_copies and not rules.is_private:
+        is_held = unite(is_held, examples.copies, examples.groups)
     if is_held.all() or not is_held.any():
         raise ValueError(problem)
     return examples.select(~is_held), examples.select(is_held)

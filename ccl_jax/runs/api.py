@@ -18,7 +18,7 @@ from ccl_jax.data import datasets
 from ccl_jax.devices import environment, hosts, parallel
 from ccl_jax.runs import adapters, loading, preparation, trainer, warm_start
 from ccl_jax.runs._result import TrainResult
-from ccl_jax.runs.adapters.images import ImageProblem, in_memory
+from ccl_jax.runs.adapters.images import ImageProblem, in_memory, sources
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.loaded_run import LoadedRun, Predictor
@@ -113,7 +113,7 @@ def train(
         dataset, has_objects = None, data is not None or bool(python_objects.placeholders(config))
         if data is not None:
             config = in_memory.as_in_memory(config)
-            dataset = in_memory.as_dataset(data, in_memory.separates_copies(config))
+            dataset = in_memory.as_dataset(data, sources.separates_copies(config))
             in_memory.check_settings(config, dataset)
         if save is None:
             save = not has_objects or bool(unsaved.settings_that_need_files(config))

@@ -175,16 +175,15 @@ def checked(name: str, data: TaskData, is_classifier: bool, first_client: int = 
             read[split] = dataclasses.replace(read[split], clients=of_split)
 
     is_table = isinstance(data, PreparedData)
+    if is_on_training := splits.are_same(data.train, data.test):
+        read["test"] = dataclasses.replace(read["test"], contents=None)
+    keys = {split: x.contents for split, x in read.items() if x.contents is not None}
     if isinstance(data, PreparedData):
         contents = data.contents
     else:
-        keys = [x.contents for x in read.values() if x.contents is not None]
-        contents = copies.find(list(read.values()), keys)
-    for split, of_split in zip(list(read), contents, strict=True):
+        contents = copies.find([read[split] for split in keys], list(keys.values()))
+    for split, of_split in zip(keys, contents, strict=True):
         read[split] = dataclasses.replace(read[split], contents=of_split)
-
-    if is_on_training := splits.are_same(data.train, data.test):
-        read["test"] = dataclasses.replace(read["test"], contents=None)
 
     read["train"] = dataclasses.replace(read["train"], first_client=first_client)
     if data.train_groups is not None:

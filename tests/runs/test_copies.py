@@ -153,3 +153,42 @@ def test_copies_are_found_next_to_common_rows():
     is_ill = rows[:, -1] == 1
     _, found = keys_of(np.r_[rows, rows[is_ill]])
     np.testing.assert_array_equal(found[: len(rows)] != copies.NONE, is_ill)
+
+
+def clinic(size, seed):
+    """Age, sex, four symptoms and a rare label that is pure noise. Equal rows are common."""
+    rng = np.random.default_rng(seed)
+    symptoms = rng.random((size, 4)) < 0.3
+    inputs = np.c_[rng.integers(20, 90, size), rng.integers(2, size=size), symptoms]
+    return inputs.astype(np.float32), (rng.random(size) < 0.05).astype(int)
+
+
+@pytest.mark.parametrize("size", [500, 5000])
+@pytest.mark.parametrize("repeats", [(1, 1), (1, 19), (2, 2)])
+def test_oversampling_is_recognized_among_rows_that_are_often_equal(size, repeats):
+    inputs, labels = clinic(size, 3)
+    rows = np.repeat(np.arange(size), np.array(repeats)[labels])
+    problem = of_task(ccl_jax.tasks.TaskData((inputs[rows], labels[rows]))).problem
+    for label, times in enumerate(repeats):
+        train, test = (x.select(x.labels == label) for x in (problem.train, problem.test))
+        assert (copies.most(train.copies) >= times > 1) == (times > 1)
+        shared = set(train.records()) & set(test.records())
+        assert times == 1 or len(shared) < 0.005 * test.size  # Blank rows are never copies.
+    assert any("are copies" in note for note in problem.notes) == (repeats != (1, 1))
+
+
+def test_validation_of_float_arrays_loses_no_row(capsys):
+    config = CONFIG.replace(validation=0.25)
+    ccl_jax.train(config, (*labelled(TRIPLED), *labelled(-DISTINCT)), model=Net())
+    assert "omitted" not in capsys.readouterr().err
+
+
+def test_a_domain_does_not_train_on_the_test_images_of_another(tmp_path):
+    pixels, labels = RNG.integers(255, size=(80, 8, 8), dtype=np.uint8), np.arange(80) % 2
+    for name, train, test in [("a", np.s_[:20], np.s_[20:30]), ("b", np.s_[20:70], np.s_[70:])]:
+        arrays = {"x_train": pixels[train], "y_train": labels[train]}
+        np.savez(tmp_path / f"{name}.npz", **arrays, x_test=pixels[test], y_test=labels[test])
+    data = {"dataset": "npz", "data_dir": f"{tmp_path}/a.npz", "domain": (f"npz:{tmp_path}/b.npz",)}
+    run = ccl_jax.prepare(CONFIG.replace(**data))
+    assert not on_both_sides(run) and run.partition.sizes.tolist() == [20, 40]
+    assert any("other domains: 10 of 50 training images are omitted" in x for x in run.data.notes)

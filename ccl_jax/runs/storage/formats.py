@@ -48,8 +48,8 @@ def has_current_rules(stored: Mapping[str, Any]) -> bool:
     return of(stored) >= 9
 
 
-def separates_copies_of_floats(stored: Mapping[str, Any]) -> bool:
-    """Whether a run on arrays of floats keeps copies on one side of its split, as since format 11."""
+def separates_all_copies(stored: Mapping[str, Any]) -> bool:
+    """Whether a run also separates copies among floats and between domains, as since format 11."""
     return of(stored) >= 11
 
 

@@ -79,25 +79,8 @@ def _decode_all(config: Config, found: Mapping[str, Found]) -> dict[str, Dataset
 
 
 def _without_overlap(config: Config, sites: dict[str, Dataset]) -> dict[str, Dataset]:
-    """Omits the training images that are copies of another site's test images, or of their patients.
-
-    A private run omits these test images instead.
-    """
     # Arrays and tables number their groups for each file.
-    shares_groups = config.dataset == "folder"
-    separated = {}
-    for name, dataset in sites.items():
-        others = [other for other in sites.values() if other is not dataset]
-        try:
-            kept = selection.apart_from(
-                dataset, others, config.dp_epsilon is not None, shares_groups
-            )
-        except ValueError as error:
-            raise ValueError(f"{name}, compared with the other sites: {error}") from None
-        new_notes = kept.notes[len(dataset.notes) :]
-        located = [f"{name}, compared with the other sites: {note}" for note in new_notes]
-        separated[name] = dataclasses.replace(kept, notes=(*dataset.notes, *located))
-    return separated
+    return selection.apart_from_each_other(config, sites, "sites", config.dataset == "folder")
 
 
 def _decode(config: Config, place: Path, found: Found) -> Dataset:

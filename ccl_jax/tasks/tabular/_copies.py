@@ -10,12 +10,13 @@ from ccl_jax.tasks.tabular.cells import Cells
 from ccl_jax.tasks.tabular.files import Rows
 
 
-def find(rows: Rows, site_column: str | None) -> np.ndarray:
+def find(rows: Rows, label_column: str | None, site_column: str | None) -> np.ndarray:
     """Returns the keys of `copies.find`. A copy may have another row number, or be at another site."""
     site = site_column and rows.find(site_column)
+    label = label_column and rows.find(label_column)
     columns = {
-        name: column
-        for name, column in rows.columns.items()
+        name: rows.columns[name]
+        for name in sorted(rows.columns, key=lambda name: name == label)
         if name != site and not _roles.is_row_number(name)
     }
     # Most rows differ in the first columns, so only the others need to be compared further.

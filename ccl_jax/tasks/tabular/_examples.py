@@ -40,7 +40,7 @@ def read(
     rows, notes = filled_rows(path, label_column, by_cell=schema is not None)
     names, of_row = find_sites(path, rows, site_column, place)
     header, groups = find_groups(rows, group_column, of_row)
-    contents = _copies.find(rows, site_column)
+    contents = _copies.find(rows, label_column, site_column)
     is_training = report = None
     if place.preprocessing is not None:
         preprocessing = Preprocessing.from_json(place.preprocessing)

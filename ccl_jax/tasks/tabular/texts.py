@@ -54,7 +54,7 @@ def read(
         records = (digests, encoding.targets(rows, label)) if label else (digests,)
         group, groups = _examples.named_groups(rows, columns.group, clients, records)
     has_clients = len(names) > 1 or place.name is not None
-    contents = _copies.find(rows, columns.site)
+    contents = _copies.find(rows, columns.label, columns.site)
     return Texts(rows, label, clients if has_clients else None, groups, group, contents, notes)
 
 

@@ -122,6 +122,9 @@ class ImageProblem(Problem):
         sets = [declared_classes.apply(each, config.class_names) for each in sets]
         notes = [x for pair in zip(_source_names(config), sets, strict=True) for x in _notes(*pair)]
         sets = [selection.select(config, each) for each in sets]
+        if config.domain and sources.separates_copies(config):
+            by_name = dict(zip(_source_names(config), sets, strict=True))
+            sets = list(selection.apart_from_each_other(config, by_name, "domains").values())
         notes += [note for each in sets for note in each.notes if note not in notes]
         images, domains = heterogeneity.join(sets) if config.domain else (sets[0], None)
         return cls(request, images, notes, domains)

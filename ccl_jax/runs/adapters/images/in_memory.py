@@ -24,8 +24,6 @@ from ccl_jax.data.sets import own
 from ccl_jax.data.sets.formats import arrays
 from ccl_jax.models import pretrained
 from ccl_jax.runs.config import IN_MEMORY, OWN, Config
-from ccl_jax.runs.preparation import stored_run
-from ccl_jax.runs.storage import formats
 
 _FORMS = "Pass (x, y), (x_train, y_train, x_test, y_test) or a ccl_jax.data.dataset.Dataset."
 
@@ -69,7 +67,7 @@ class VectorModel:
 def as_dataset(data: Any, separates: bool = True) -> Dataset | StreamedDataset:
     """Converts the argument `data` of `train`, which documents the accepted forms.
 
-    `separates` is the result of `separates_copies`.
+    `separates` is the result of `sources.separates_copies`.
     """
     if isinstance(data, Dataset | StreamedDataset):
         return data
@@ -118,12 +116,6 @@ def locate(origins: Origins, position: int) -> str:
     """Returns where a user finds an example of a `FloatDataset`."""
     row = origins.files[position]
     return f"row {~row} of x_test" if row < 0 else f"row {row} of x_train"
-
-
-def separates_copies(config: Config) -> bool:
-    """Whether a run keeps the copies of a float input on one side. A stored run keeps its own rule."""
-    stored = stored_run(config) if config.resume else None
-    return stored is None or formats.separates_copies_of_floats(stored.settings())
 
 
 def _split_arguments(data: Any) -> tuple[list[np.ndarray], list[np.ndarray]]:

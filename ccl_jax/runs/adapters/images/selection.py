@@ -1,7 +1,7 @@
 """Applies the rules of `data.splits` to a dataset of images."""
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -10,7 +10,7 @@ from ccl_jax.data import image_readers, splits
 from ccl_jax.data.dataset import Dataset, Origins
 from ccl_jax.data.examples import Examples
 from ccl_jax.data.sets import spelling
-from ccl_jax.runs.adapters.images import in_memory
+from ccl_jax.runs.adapters.images import in_memory, sources
 from ccl_jax.runs.adapters.images.sources import AnyDataset
 from ccl_jax.runs.config import BY_CLIENT, IN_MEMORY, OWN, Config
 
@@ -22,6 +22,7 @@ def select(config: Config, dataset: Any, omits_tests: bool = True) -> Any:
         is_private=config.dp_epsilon is not None and isinstance(dataset, Dataset),
         fewest_clients=config.agents if config.partition in BY_CLIENT else 0,
         separates=_is_own(config, dataset),
+        moves_copies=isinstance(dataset, in_memory.FloatDataset),
         omits_tests=omits_tests,
     )
     # A reader's draw takes a fifth of each class, so removing one image would move others across it.
@@ -40,25 +41,41 @@ def select(config: Config, dataset: Any, omits_tests: bool = True) -> Any:
     return dataset
 
 
-def apart_from(
-    dataset: Dataset, others: Sequence[Dataset], is_private: bool, shares_groups: bool
-) -> Dataset:
-    """Separates a site's images from those of other sites, as `select` does within one site.
+def apart_from_each_other(
+    config: Config, datasets: Mapping[str, Dataset], kind: str, shares_groups: bool = False
+) -> dict[str, Dataset]:
+    """Separates the images of several datasets, as `select` does within one.
 
-    With `shares_groups`, the name of a group has the same meaning at all these sites.
+    Args:
+      config: The settings.
+      datasets: The results of `select`, by name.
+      kind: What messages call the datasets, such as "sites".
+      shares_groups: Whether the name of a group has the same meaning in all of them.
     """
-    train, test = _examples(dataset, with_copies=True)
-    elsewhere = [_examples(other, with_copies=True)[0 if is_private else 1] for other in others]
-    if not shares_groups:
-        elsewhere = [dataclasses.replace(x, groups=None) for x in elsewhere]
+    is_private = config.dp_epsilon is not None
     separate = splits.omit_tests if is_private else splits.omit_training
-    return _with_examples(dataset, separate(train, test, *elsewhere))
+    examples = {name: _examples(dataset, with_copies=True) for name, dataset in datasets.items()}
+    separated = {}
+    for name, dataset in datasets.items():
+        subject = f"{name}, compared with the other {kind}"
+        elsewhere = [pair[0 if is_private else 1] for x, pair in examples.items() if x != name]
+        if not shares_groups:
+            elsewhere = [dataclasses.replace(x, groups=None) for x in elsewhere]
+        try:
+            selected = separate(*examples[name], *elsewhere)
+        except ValueError as error:
+            raise ValueError(f"{subject}: {error}") from None
+        notes = tuple(f"{subject}: {note}" for note in selected.notes)
+        separated[name] = _with_examples(dataset, selected._replace(notes=notes))
+    return separated
 
 
 def _examples(
     dataset: AnyDataset, with_copies: bool, with_names: bool = False
 ) -> tuple[Examples, Examples]:
     train, test = image_readers.examples_of(dataset)
+    if isinstance(dataset, in_memory.FloatDataset):
+        train.noun = test.noun = "example"
     if with_copies:
         train.contents, test.contents = image_readers.find_copies(dataset)
     if with_names and dataset.train_origins is not None:
@@ -87,7 +104,7 @@ def _is_own(config: Config, dataset: AnyDataset) -> bool:
     """Built-in datasets keep their published splits, and so does a `Dataset` that a user has built."""
     if isinstance(dataset, in_memory.FloatDataset):
         is_on_training = dataset.test_images is dataset.train_images
-        return in_memory.separates_copies(config) and not is_on_training
+        return sources.separates_copies(config) and not is_on_training
     is_array = dataset.name == IN_MEMORY and getattr(dataset, "measured_constants", False)
     return is_array or dataset.name in OWN or dataset.name.startswith("hub:")
 

@@ -69,6 +69,12 @@ def rounds_crop_down(config: Config) -> bool:
     return hub.library(config.model.removeprefix("hub:")) == "transformers"
 
 
+def separates_copies(config: Config) -> bool:
+    """Whether a run separates copies among floats and between domains. A stored run keeps its rule."""
+    stored = stored_run(config) if config.resume else None
+    return stored is None or formats.separates_all_copies(stored.settings())
+
+
 def list_sources(config: Config) -> list[_Source]:
     """The first set and those beside it; without a folder of images of its own, those alone."""
     sources: list[_Source] = []

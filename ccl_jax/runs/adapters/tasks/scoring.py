@@ -1,6 +1,8 @@
 """Scores a stored run of a task, on its own test examples or on other data."""
 
 from ccl_jax import tasks
+from ccl_jax.data import splits
+from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation
 from ccl_jax.runs.adapters.tasks import reading
 from ccl_jax.runs.loaded_run import LoadedRun
@@ -33,25 +35,30 @@ def score(
         or tasks.profile.beginning_of(dataset) == run.profile.beginning
     )
     if is_own:
-        splits = [dataset.select(config.split_rules()).test]
+        selected = dataset.select(config.split_rules())
+        scored = [selected.test]
+        for note in (
+            splits.describe_leak(selected.train, selected.test) if not task.download else ()
+        ):
+            hosts.note(f"note: {note}")
         # Other examples give another split, and so does the earlier rule for private runs.
         has_other_split = has_changed and not dataset.train.may_be_random
         if config.dp_epsilon:
             has_other_split = has_changed or not formats.has_current_rules(settings)
-        if has_other_split and (splits[0].name == "train" or dataset.is_table):
+        if has_other_split and (selected.test.name == "train" or dataset.is_table):
             raise ValueError(
                 f"The task now holds out other examples than when {files.path} was trained, so the "
                 "model could be tested on its training examples. Pass the original --data_dir, or "
                 "new examples as --inputs."
             )
     else:
-        splits = [x for x in dict.fromkeys([dataset.train, dataset.test, dataset.validation]) if x]
+        scored = [x for x in dict.fromkeys([dataset.train, dataset.test, dataset.validation]) if x]
     variables, totals = run.predictor.split(run.variables(agent)), []
     tested = Tested(lambda _: run.functions, loss_fn=task.loss_fn)
     with preparation.as_in_training(config):
-        for split in splits:
+        for split in scored:
             evaluator = Evaluator(tested, variables, (), split, task.metrics, task.eval_batch_size)
             results = evaluator.of_one(variables)
             totals.append(results.totals(results.of_consensus()))
     values = evaluator.scorer.compute(scores.join(totals), scores.apply_if_defined)
-    return values, sum(x.size for x in splits), is_own
+    return values, sum(x.size for x in scored), is_own
