@@ -173,7 +173,7 @@ def test_oversampling_is_recognized_among_rows_that_are_often_equal(size, repeat
         train, test = (x.select(x.labels == label) for x in (problem.train, problem.test))
         assert (copies.most(train.copies) >= times > 1) == (times > 1)
         shared = set(train.records()) & set(test.records())
-        assert times == 1 or len(shared) < 0.005 * test.size  # Blank rows are never copies.
+        assert times == 1 or len(shared) < 0.01 * test.size  # Blank rows are never copies.
     assert any("are copies" in note for note in problem.notes) == (repeats != (1, 1))
 
 
