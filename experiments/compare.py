@@ -36,7 +36,6 @@ from ccl_jax._core.settings import OUTPUT
 from ccl_jax.runs import summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.reporting import chance, curves
-from ccl_jax.runs.reporting.statistics import INTERVALS
 from ccl_jax.runs.storage import saved_settings, task_file
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.runs.summary import Column
@@ -278,18 +277,12 @@ def table(runs: Sequence[Compared]) -> str:
     ):
         head, *rows = zip(["run", *names], *columns, strict=True)
         parts += [summary.text_table(head, rows)] if columns else []
+    named = dict(zip(names, groups, strict=True))
+    means = {name: _values(group, f"local_{metric.name}_mean") for name, group in named.items()}
+    summaries = {name: [x.summary for x in group if x.summary] for name, group in named.items()}
+    parts += filter(None, [summary.differences_table(means, summaries, metric)])
     if len(groups) < len(runs):
-        means = {
-            name: _values(group, f"local_{metric.name}_mean")
-            for name, group in zip(names, groups, strict=True)
-        }
-        summaries = {
-            name: [run.summary for run in group if run.summary]
-            for name, group in zip(names, groups, strict=True)
-        }
-        parts += filter(None, [summary.differences_table(means, summaries, metric)])
         parts += ["±: standard deviation over seeds. Differences are paired by seed."]
-        parts[-1] += "\n" + INTERVALS
     diverged = [run for run in runs if run.status == "diverged"]
     parts += dict.fromkeys(_TASK_RULE if x.settings.get("task") else chance.RULE for x in diverged)
     return "\n\n".join([*parts, _legend(runs, metric)])

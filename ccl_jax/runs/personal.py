@@ -19,6 +19,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting.counting import counting
 from ccl_jax.runs.reporting.personal import ENTRY
+from ccl_jax.runs.results import pseudo_values
 from ccl_jax.runs.storage import personal_file
 from ccl_jax.training import device_rows, jackknife, metrics
 from ccl_jax.training.library import personalization
@@ -62,7 +63,7 @@ def add(
         summary["clients"] = _with_personal(
             run, summary["clients"], run.evaluation.by_client(results)
         )
-        parts = run.evaluation.pseudo_values(results, prefix="personal")
+        parts = pseudo_values(run, results, prefix="personal")
         summary[jackknife.KEY] = summary.get(jackknife.KEY, {}) | parts
     if run.is_saved:
         personal_file.write(run.directory, step, own[0], personal.params)

@@ -18,10 +18,15 @@ from ccl_jax.runs.preparation import Run, protection
 from ccl_jax.runs.preparation.provenance import made_with
 from ccl_jax.runs.reporting import clients, drawing, statistics
 from ccl_jax.runs.reporting.matrix_table import write_matrix_axes
+from ccl_jax.runs.storage.directory import replacing
 from ccl_jax.training import jackknife
+from ccl_jax.training.evaluator import Results
 from ccl_jax.training.loop import Timing
+from ccl_jax.training.metrics import of_key
 from ccl_jax.training.progress import Row
 from ccl_jax.training.scorer import Variables
+
+EXAMPLES_FILE = "test_examples.npz"
 
 
 class Trained(NamedTuple):
@@ -108,10 +113,12 @@ def write_summary(
 
 
 def _of_final_models(run: Run, models: Variables) -> dict[str, Any]:
-    """Returns the jackknife, and the results of each client."""
+    """Writes the result of each test example. Returns the jackknife, and the results of each client."""
     evaluation, metrics = run.evaluation, run.config.metrics()
     final = evaluation.final(models)
-    entries: dict[str, Any] = {jackknife.KEY: evaluation.pseudo_values(final)}
+    if run.is_saved and run.privacy is None:
+        _write_examples(run, evaluation.by_example(final))
+    entries: dict[str, Any] = {jackknife.KEY: pseudo_values(run, final)}
     if len(run.tested_agents) < run.config.agents:
         entries["local_agents"] = list(run.tested_agents)
     if run.problem.test.clients is not None:
@@ -119,6 +126,27 @@ def _of_final_models(run: Run, models: Variables) -> dict[str, Any]:
         for note in clients.notes(entries["clients"], metrics):
             hosts.note(f"note: {note}")
     return entries
+
+
+def pseudo_values(run: Run, final: Results, prefix: str = "own") -> dict[str, list[float]]:
+    """Returns the jackknife of a run. A private one tells less, and nothing about its percentages."""
+    is_private, metrics = run.privacy is not None, run.config.metrics()
+    found = run.evaluation.pseudo_values(final, prefix, is_coarse=is_private)
+    return {
+        key: values
+        for key, values in found.items()
+        if not is_private or ((metric := of_key(key, metrics)) and metric.unit != "%")
+    }
+
+
+def _write_examples(run: Run, columns: Mapping[str, np.ndarray]) -> None:
+    test, arrays = run.problem.test, dict[str, Any](columns)
+    for name, column in (("group", test.groups), ("client", test.clients)):
+        if column is not None:  # Numbers instead of names, which may identify patients.
+            arrays[name] = np.unique(column, return_inverse=True)[1].astype(np.int32)
+    if hosts.is_first():
+        with replacing(run.directory.path / EXAMPLES_FILE) as file:
+            np.savez_compressed(file, **arrays)
 
 
 def draw(run: Run, name: str, make_plot: Callable[[], drawing.Plot | None]) -> None:

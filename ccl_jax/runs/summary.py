@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -122,7 +123,7 @@ def differences_table(
     runs: Mapping[str, Sequence[Mapping[str, Any]]],
     metric: Metric = ACCURACY,
 ) -> str:
-    """A table of differences between methods, paired by seed; "" where no two have several seeds.
+    """A table of differences between methods, with its legend; "" if none has an interval.
 
     Args:
       methods: For each, the mean of the metric over the agents' own models, by seed.
@@ -142,16 +143,16 @@ def differences_table(
     pairs = list(itertools.combinations(methods, 2))
     if len(methods) > _MOST_PAIRED:
         pairs = pairs[: len(methods) - 1]  # Those of the first.
-    found = {
-        f"{method} against {reference}": statistics.paired_on_test_set(
-            methods[method],
-            methods[reference],
-            examples if metric.unit == "%" else None,
-            (parts(method), parts(reference)),
-        )
-        for reference, method in pairs
-    }
-    if all(difference.n < 2 for difference in found.values()):
+
+    def difference(method: str, reference: str) -> statistics.Difference:
+        sides: list[Any] = [methods[method], methods[reference], parts(method), parts(reference)]
+        if len(sides[0]) == len(sides[1]) == 1:  # Two models can be compared whatever their seeds.
+            sides = [dict(enumerate(side.values())) for side in sides]
+        size = examples if metric.unit == "%" else None
+        return statistics.paired_on_test_set(sides[0], sides[1], size, (sides[2], sides[3]))
+
+    found = {f"{method} against {other}": difference(method, other) for other, method in pairs}
+    if all(each.n < 2 and math.isnan(each.low) for each in found.values()):
         return ""
     form, has_points = number_format(metric), metric.unit == "%"
     rows = [
@@ -160,11 +161,13 @@ def differences_table(
     ]
     unit = "points" if has_points else metric.heading
     header = ["difference in local mean", f"{unit} [95% interval]", "verdict", "seeds"]
-    needed = [difference.seeds_needed_text() for difference in found.values()]
-    if not (has_points and any(needed)):
-        return text_table(header, rows)
-    rows = [[*row, seeds] for row, seeds in zip(rows, needed, strict=True)]
-    return f"{text_table([*header, 'needed'], rows)}\nneeded: {statistics.SEEDS_NEEDED}."
+    needed = [each.seeds_needed_text() for each in found.values()]
+    legend = statistics.explain(found.values())
+    if has_points and any(each.seeds_needed for each in found.values()):
+        header.append("needed")
+        rows = [[*row, seeds] for row, seeds in zip(rows, needed, strict=True)]
+        legend = f"needed: {statistics.SEEDS_NEEDED}. {legend}"
+    return f"{text_table(header, rows)}\n{textwrap.fill(legend, width=100)}".rstrip()
 
 
 def text_table(header: Sequence[str], rows: Sequence[Sequence[str]], texts: int = 1) -> str:

@@ -28,7 +28,6 @@ from ccl_jax.runs.preparation import (
 )
 from ccl_jax.runs.reporting import chance, console, curves, drawing, partial_results
 from ccl_jax.runs.reporting.personal import describe as describe_personal
-from ccl_jax.runs.reporting.statistics import INTERVALS
 from ccl_jax.runs.results import describe_partition
 from ccl_jax.runs.storage import permissions, signals
 from ccl_jax.runs.storage.directory import RunDirectory
@@ -271,7 +270,7 @@ def compare(
     with _drawing(methods.values()):
         workdir, ended = train_all(config, runs, dataset, methods=list(methods))
         ended.sort(key=lambda run: labels.index(run.config.label))
-        _show(config, workdir, ended, labels)
+        _show(config, workdir, ended)
     return workdir, ended
 
 
@@ -281,20 +280,16 @@ def _drawing(configs: Iterable[Config]) -> contextlib.AbstractContextManager[Non
     return drawing.in_background() if can_wait else contextlib.nullcontext()
 
 
-def _show(config: Config, workdir: RunDirectory, ended: list[Ended], labels: list[str]) -> None:
+def _show(config: Config, workdir: RunDirectory, ended: list[Ended]) -> None:
     """Prints the results of a comparison, and draws them."""
     if hosts.is_first() and (summaries := _summaries(ended)):
         counted = [_counted(run, summaries) for run in ended]
         if config.seeds == 1:
             workdir.write_json("comparison.json", {each["label"]: each for each in summaries})
-            print(results_table([_marked(summary) for summary in counted]))
-        else:
-            _show_seeds(counted)
+        print(_tables(counted, has_seeds=config.seeds > 1))
         if len(summaries) < len(ended):
             print(chance.rule(config.task))
         print(accuracy_legend(config))
-        if config.seeds > 1 and len(labels) > 1:
-            print(INTERVALS)
         tell_personal(summaries)
         graph = f"{config.agents} agents on a {config.topology}"
         title = f"{config.data_name}, {graph}, {describe_partition(config)}"
@@ -329,19 +324,20 @@ def _summaries(ended: Sequence[Ended]) -> list[dict[str, Any]]:
     return [run.result for run in ended if not isinstance(run.result, Diverged)]
 
 
-def _show_seeds(summaries: Sequence[dict[str, Any]]) -> None:
-    """Prints tables of all runs, of means over seeds, and of differences between the methods."""
+def _tables(summaries: Sequence[dict[str, Any]], has_seeds: bool) -> str:
+    """Returns tables of all runs, of means over seeds, and of differences between the methods."""
     methods = {s["label"]: [x for x in summaries if x["label"] == s["label"]] for s in summaries}
-    each = [s | {"label": f"{s['label']}, seed {s['seed']}"} for s in summaries]
-    metric = of_summary(each[0])[0]
+    metric = of_summary(summaries[0])[0]
     key = f"local_{metric.name}_mean"
     by_seed = {name: {s["seed"]: s[key] for s in own} for name, own in methods.items()}
+    if has_seeds:
+        summaries = [s | {"label": f"{s['label']}, seed {s['seed']}"} for s in summaries]
     tables = (
-        results_table([_marked(summary) for summary in each]),
-        seeds_table(list(methods.values())),
+        results_table([_marked(summary) for summary in summaries]),
+        seeds_table(list(methods.values())) if has_seeds else "",
         differences_table(by_seed, methods, metric),
     )
-    print("\n\n".join(filter(None, tables)))
+    return "\n\n".join(filter(None, tables))
 
 
 def tell_personal(summaries: Sequence[Mapping[str, Any]]) -> None:

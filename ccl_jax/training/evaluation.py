@@ -33,6 +33,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ccl_jax._core.randomness import Stream, generator
+from ccl_jax.data.examples import positions_by
 from ccl_jax.devices import hosts
 from ccl_jax.training import class_metrics, jackknife, scores
 from ccl_jax.training.device_rows import CONSENSUS
@@ -47,6 +48,9 @@ _MIN_SAMPLE = 8
 
 # Multiples of 1, 2 and 5 in which people count.
 _INTERVALS = tuple(step * 10**power for power in range(6) for step in (1, 2, 5))
+
+Measured = tuple[Scores, class_metrics.Counts]
+"""The metrics of one model, and its counts by class."""
 
 
 class Agents(NamedTuple):
@@ -113,18 +117,13 @@ class Evaluation:
         """Returns the keys of the agents' models. `final` reuses the rows of the final ones."""
         results = self.evaluator(stacked)
         self._final = results if is_final else None
-
-        def measure(rows: Rows) -> tuple[Scores, class_metrics.Counts]:
-            totals = results.totals(rows)
-            return self._compute(totals, self._apply_or_warn), totals.counts
-
-        (shared, _), *local = self._of_all_models(results, measure)
-        values, counts = zip(*local, strict=True)
-        recorded = _over_agents(shared, values) | {"consensus_distance": results.distance}
-        if "accuracy" in shared:
-            recorded["local_accuracy_std"] = float(np.std([x["accuracy"] for x in values]))
-        recorded |= self._by_class(counts)
-        recorded |= self._over_clients("consensus", self._shared_by_client(results))
+        measured = self._of_all_models(
+            results, lambda rows: self._measure(results.totals(rows), self._apply_or_warn)
+        )
+        recorded = self._on_all_examples(*measured) | {"consensus_distance": results.distance}
+        recorded |= self._over_clients(
+            "consensus", self._of_clients(self._shared_by_client(results))
+        )
         return recorded | self._on_own_clients("own", self._own_by_client(results))
 
     def final(self, stacked: Variables) -> Results:
@@ -147,36 +146,69 @@ class Evaluation:
         """Returns each client's metrics, with its agent's model or else with the consensus model."""
         return self._of_clients(self._own_by_client(results, self._by_client))
 
-    def pseudo_values(self, results: Results, prefix: str = "own") -> dict[str, list[float]]:
+    def pseudo_values(
+        self, results: Results, prefix: str = "own", is_coarse: bool = False
+    ) -> dict[str, list[float]]:
         """Returns the jackknife of the keys on own data, and for the prefix "own" also on all data."""
-        test, parts = self._test, range(jackknife.PARTS)
-        part_of = jackknife.assign(test.size, test.groups, test.clients)
-        if part_of.max() < jackknife.PARTS - 1:
+        test = self._test
+        ranks = jackknife.ranks(test.size, test.groups, test.clients)
+        count = jackknife.count_parts(ranks.max() + 1, results.are_sums and not is_coarse)
+        if ranks.max() + 1 < jackknife.SMALLEST_PART * count:
             return {}
+        part_of = ranks % count
 
-        def without_each(rows: Rows, positions: np.ndarray) -> list[Totals]:
-            by_part = {x: positions[part_of[positions] == x] for x in parts}
+        def without_each(rows: Rows, positions: np.ndarray) -> dict[int, Totals]:
+            by_part = {k: positions[x] for k, x in positions_by(part_of[positions]).items()}
             totals = list(results.totals_of(rows, by_part).values())
-            return [scores.join(totals[:part] + totals[part + 1 :]) for part in parts]
+            return dict(zip(by_part, scores.without_each(totals), strict=True))
 
-        def measure(rows: Rows) -> list[Scores]:
-            return list(map(self._if_defined, without_each(rows, np.arange(test.size))))
+        def measure(rows: Rows) -> list[Measured]:
+            rests = without_each(rows, np.arange(test.size)).values()
+            return [self._measure(x, scores.apply_if_defined) for x in rests]
 
-        without_part: list[Scores] = [{} for _ in parts]
+        def by_client(name: str, rows: Rows, clients: Mapping[int, np.ndarray]) -> None:
+            whole = results.totals_of(rows, clients)
+            unchanged = self._of_clients(whole)
+            rests = {client: without_each(rows, x) for client, x in clients.items()}
+            for part, recorded in enumerate(without_part):
+                touched = {client: x[part] for client, x in rests.items() if part in x}
+                # A client is left out together with its last examples.
+                gone = {client for client in touched if len(rests[client]) == 1}
+                values = unchanged | self._of_clients(touched)
+                recorded |= self._over_clients(
+                    name, {k: values[k] for k in values if k not in gone}
+                )
+
+        without_part: list[Scores] = [{} for _ in range(count)]
         with contextlib.suppress(*UNDEFINED):  # A registered metric may reject a subset.
             if prefix == "own":
                 by_part = zip(*self._of_all_models(results, measure, part_of), strict=True)
-                without_part = [_over_agents(shared, local) for shared, *local in by_part]
-        if self._own and test.clients is not None:
-            rows = results.of_owners(self._owners, test.clients * len(parts) + part_of)
-            rests = {client: without_each(rows, x) for client, x in self._own.items()}
-            for part, recorded in enumerate(without_part):
-                # A client is left out together with its last examples.
-                left = (
-                    x for x, positions in self._own.items() if (part_of[positions] != part).any()
-                )
-                recorded |= self._on_own_clients(prefix, {x: rests[x][part] for x in left})
-        return jackknife.pseudo_values(without_part)
+                without_part = [self._on_all_examples(*measured) for measured in by_part]
+        if test.clients is None:
+            return jackknife.of_keys(without_part)
+        cells = test.clients * count + part_of
+        if prefix == "own":
+            by_client("consensus", results.of_consensus(cells), self._by_client)
+        if self._own:
+            rows = results.of_owners(self._owners, cells)
+            by_client(prefix, rows, self._own)
+            for part, rest in without_each(rows, np.flatnonzero(self._owners != CONSENSUS)).items():
+                without_part[part] |= self._pooled(prefix, rest)
+        return jackknife.of_keys(without_part)
+
+    def by_example(self, results: Results) -> dict[str, np.ndarray]:
+        """Returns each example's value and weight in the metrics that are means over examples."""
+        sums: dict[str, np.ndarray] = {}
+        for rows in results.of_agents(self.agents.tested):
+            for name, (values, _) in rows.means.items():
+                sums[name] = sums.get(name, 0) + values.astype(float) / len(self.agents.tested)
+        columns = {}
+        for name, (values, weights) in results.of_consensus().means.items():
+            divisor = np.where(weights > 0, weights, 1)
+            columns[f"consensus_{name}"] = values / divisor
+            columns[f"local_{name}_mean"] = sums[name] / divisor
+            columns[f"weight_of_{name}"] = weights
+        return {name: x.astype(np.float32) for name, x in columns.items()}
 
     def of_personal(self, own: Variables, personal: Variables) -> tuple[Scores, Results | None]:
         """Compares the models before and after personalization. Also returns the rows of the latter."""
@@ -249,15 +281,28 @@ class Evaluation:
             client: {x.name: values[x.name] for x in self._metrics} for client, values in computed
         }
 
+    def _measure(self, totals: Totals, apply: Callable[[Metric, Totals], float]) -> Measured:
+        return self._compute(totals, apply), totals.counts
+
+    def _on_all_examples(self, consensus: Measured, *local: Measured) -> Scores:
+        values, counts = zip(*local, strict=True)
+        recorded = _over_agents(consensus[0], values)
+        if "accuracy" in consensus[0]:
+            recorded["local_accuracy_std"] = float(np.std([x["accuracy"] for x in values]))
+        return recorded | self._by_class(counts)
+
     def _on_own_clients(self, prefix: str, totals: Mapping[int, Totals]) -> Scores:
         if not totals:
             return {}
-        pooled = self._if_defined(scores.join(list(totals.values())))
-        recorded = self._over_clients(prefix, totals)
-        return recorded | {f"{prefix}_{x.name}_pooled": pooled[x.name] for x in self._metrics}
+        recorded = self._over_clients(prefix, self._of_clients(totals))
+        return recorded | self._pooled(prefix, scores.join(list(totals.values())))
 
-    def _over_clients(self, prefix: str, totals: Mapping[int, Totals]) -> Scores:
-        by_client, recorded = self._of_clients(totals), {}
+    def _pooled(self, prefix: str, totals: Totals) -> Scores:
+        values = self._if_defined(totals)
+        return {f"{prefix}_{x.name}_pooled": values[x.name] for x in self._metrics}
+
+    def _over_clients(self, prefix: str, by_client: Mapping[int, Scores]) -> Scores:
+        recorded = {}
         for metric in self._metrics if by_client else ():
             values, untrained = (
                 np.array([source[client][metric.name] for client in by_client])

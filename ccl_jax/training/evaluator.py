@@ -187,6 +187,12 @@ class Results:
         if not evaluator._is_per_example:
             self._calibrate()
 
+    @property
+    def are_sums(self) -> bool:
+        """Whether the metrics of any subset follow from sums over the same rows, which is cheap."""
+        needs = self._evaluator.scorer.needs
+        return not (needs.logits or needs.outputs or self._depends_on_batch)
+
     def of_consensus(self, cells: np.ndarray | None = None) -> Rows:
         """Returns the rows of the consensus model. `cells` is `[examples]` integers from 0."""
         return next(self.of_agents([CONSENSUS], cells))

@@ -10,27 +10,44 @@ import numpy as np
 
 from ccl_jax._core.randomness import Stream, generator
 
-PARTS = 10
+FEW_PARTS, MANY_PARTS = 10, 50
+"""The usual numbers of parts. Each of the few is a union of some of the many."""
+
+SMALLEST_PART = 5
+"""Pseudo-values may be published, so a stored part has at least so many examples or groups."""
 
 KEY = "on_test_parts"
 """The entry of a summary with the pseudo-values of each key."""
 
 
-def assign(size: int, groups: np.ndarray | None, clients: np.ndarray | None = None) -> np.ndarray:
-    """Returns the part of each example. Groups stay whole, and each client is divided evenly."""
+def ranks(size: int, groups: np.ndarray | None, clients: np.ndarray | None = None) -> np.ndarray:
+    """Numbers the examples or their groups at random, client by client. The part is the remainder."""
     _, first, group_of = np.unique(
         np.arange(size) if groups is None else groups, return_index=True, return_inverse=True
     )
     strata = np.zeros(len(first)) if clients is None else clients[first]
     order = np.lexsort((generator(Stream.TAKE, 0, 3).random(len(first)), strata))
-    return np.argsort(order)[group_of] % PARTS
+    return np.argsort(order)[group_of]
 
 
-def pseudo_values(without_part: Sequence[Mapping[str, float]]) -> dict[str, list[float]]:
-    """Converts the values without each part. A key that is undefined without any part is omitted."""
+def count_parts(units: int, is_cheap: bool = True) -> int:
+    """Returns the number of parts for so many examples or groups, and for a metric of some cost."""
+    return MANY_PARTS if is_cheap and units >= SMALLEST_PART * MANY_PARTS else min(units, FEW_PARTS)
+
+
+def of(without_part: np.ndarray) -> np.ndarray:
+    """Returns the pseudo-values, given the values `[..., parts]` without each part."""
+    parts = without_part.shape[-1]
+    return parts * without_part.mean(axis=-1, keepdims=True) - (parts - 1) * without_part
+
+
+def of_keys(without_part: Sequence[Mapping[str, float]]) -> dict[str, list[float]]:
+    """Like `of`, for each key. A key that is undefined without any part is omitted."""
     values = {key: np.array([x.get(key, np.nan) for x in without_part]) for key in without_part[0]}
-    return {
-        key: (PARTS * x.mean() - (PARTS - 1) * x).tolist()
-        for key, x in values.items()
-        if np.isfinite(x).all()
-    }
+    return {key: of(x).tolist() for key, x in values.items() if np.isfinite(x).all()}
+
+
+def aligned(pseudo_values: Sequence[Sequence[float] | np.ndarray]) -> np.ndarray:
+    """Stacks lists of pseudo-values, after merging the parts of those that have more than others."""
+    parts = min(map(len, pseudo_values))
+    return np.stack([np.reshape(x, (-1, parts)).mean(axis=0) for x in pseudo_values])

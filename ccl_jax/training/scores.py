@@ -8,7 +8,7 @@ are instead means of the scores of agents or sites, which weight these equally.
 
 import math
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -81,6 +81,19 @@ def join(parts: Sequence[Totals]) -> Totals:
         [rows for part in parts for rows in part.predictions],
         [pair for part in parts for pair in part.outputs],
     )
+
+
+def without_each(parts: Sequence[Totals]) -> Iterator[Totals]:
+    """Yields the totals of all datasets but the first, of all but the second, and so on."""
+    whole = join(parts)
+    for index, part in enumerate(parts):
+        others = (*parts[:index], *parts[index + 1 :]) if whole.predictions or whole.outputs else ()
+        yield Totals(
+            {name: x - part.sums[name] for name, x in whole.sums.items()},
+            {name: x - part.counts[name] for name, x in whole.counts.items()},
+            [rows for other in others for rows in other.predictions],
+            [pair for other in others for pair in other.outputs],
+        )
 
 
 def compute(totals: Totals, requested: Collection[str] = ()) -> Scores:

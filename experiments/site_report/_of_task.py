@@ -1,6 +1,5 @@
 """The report for a table or another task, whose clients are the sites."""
 
-import csv
 import dataclasses
 import math
 from collections.abc import Mapping
@@ -21,9 +20,10 @@ from ccl_jax.runs.storage import permissions, signals
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites import tasks as site_tasks
+from ccl_jax.training import jackknife
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.scorer import Variables
-from experiments._support import commands, saved_flags, site_task
+from experiments._support import commands, csv_files, saved_flags, site_task
 from experiments.site_report import _text, noise
 from experiments.site_report._results import ALL_SITES
 
@@ -66,11 +66,13 @@ def report(settings: dict[str, Any]) -> None:
     with commands.new_text(workdir.path / "report.txt") as file:
         file.write(f"{text}\n")
     with commands.new_text(workdir.path / "sites.csv") as file:
-        writer = csv.writer(file, lineterminator="\n")
-        writer.writerow(["site", "tested_on", "metric", *site_tasks.COMPARED, "verdict"])
-        for where, by_site in rows.items():
-            for site, x in by_site.items():
-                writer.writerow([site, where, metric.name, *x[:2], *x.difference[1:4], x.verdict])
+        records: list[list[object]] = [
+            [site, where, metric.name, *x[:2], *x.difference[1:4], x.verdict]
+            for where, by_site in rows.items()
+            for site, x in by_site.items()
+        ]
+        header = ["site", "tested_on", "metric", *site_tasks.COMPARED, "verdict"]
+        csv_files.write_rows(file, [header, *records])
     print(f"\n{text}\n\nFiles in {workdir.path}: {files}")
     print(console.what_next_with_model(run.directory.path, run.config))
 
@@ -114,7 +116,7 @@ def _measure(
             before = [x[name] for x in tests.measure(model, unions)]
         except (ValueError, Diverged) as error:
             hosts.note(f"note: {site} cannot train alone. {error}")
-            before = [x._replace(values=x.values * math.nan) for x in after]
+            before = [x._replace(value=math.nan) for x in after]
         for where, first, second in zip(_WHERE, before, after, strict=True):
             pairs[where][site] = first, second
     return pairs
@@ -152,15 +154,22 @@ def _mean(by_site: Mapping[str, Pair], where: str) -> Pair:
     Pooled predictions would instead compare the outputs of different models.
     """
     pairs = list(by_site.values())
-    defined = [x for x in pairs if np.isfinite(x[0].values[0] + x[1].values[0])]
-    enough = [x for x in defined if x[0].is_enough and np.isfinite(x[0].values + x[1].values).all()]
+    defined = [x for x in pairs if np.isfinite(x[0].value + x[1].value)]
+    enough = [
+        x for x in defined if x[0].is_enough and np.isfinite([*x[0].parts, *x[1].parts]).all()
+    ]
     chosen = enough or defined or pairs
     # The sets of other sites' examples overlap, so their sizes cannot be added.
     sizes = [x[0].size for x in chosen]
     size = sum(sizes) if where == "own" else max(sizes)
     before, after = (
-        Measured(np.mean([x[side].values for x in chosen], axis=0), size, bool(enough))
-        for side in range(2)
+        Measured(
+            float(np.mean([x.value for x in side])),
+            jackknife.aligned([x.parts for x in side]).mean(axis=0),
+            size,
+            bool(enough),
+        )
+        for side in zip(*chosen, strict=True)
     )
     return before, after
 
@@ -178,7 +187,7 @@ def _method(run: preparation.Run, rows: Mapping[str, Mapping[str, Comparison]]) 
         f"Together: the consensus model of {config.label}. Alone: the same task and preprocessing, "
         f"without privacy noise. Test examples: {dataset.test.size:,}, held out from training. "
         "difference: together minus alone. all sites: the mean over the sites, without those that lack "
-        "an interval if others have one."
+        "an interval if others have one. The intervals hold for these trained models only."
     ]
     if any(x.verdict == CANNOT_TELL for by_site in rows.values() for x in by_site.values()):
         sentences.append(

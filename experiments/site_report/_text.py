@@ -104,6 +104,8 @@ def method(config: Config, repetitions: Sequence[Repetition]) -> str:
     }
     if repeated := [f"{count} {name}" for name, count in counts.items() if count > 1]:
         sentences.append(f"Accuracies are means over {' and '.join(repeated)}.")
+    elif len(images.site_names) > 1 or config.dp_epsilon is not None:
+        sentences.append("The intervals of differences hold for these trained models only.")
     return paragraph(" ".join(sentences))
 
 

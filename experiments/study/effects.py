@@ -2,14 +2,15 @@
 
 Grid points that share a seed also share initial parameters, and often a partition, so they are not
 independent. The unit of the analysis is therefore the seed: its effect is the mean over the grid points,
-and the confidence interval comes from the variation between seeds and from the size of the test set.
+and the confidence interval comes from the variation between seeds and between parts of the test set.
 """
 
 from collections.abc import Sequence
 from statistics import fmean
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import networkx as nx
+import numpy as np
 
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.training import jackknife
@@ -94,15 +95,19 @@ def _groups(points: Sequence[Point]) -> list[list[Point]]:
 def _means_on_parts(groups: Sequence[Sequence[Runs]], metric: str) -> statistics.Parts:
     """Like `_means`, on each part of the test set. A diverged run counts the same on all of them."""
 
-    def on_part(record: Record, part: int) -> Record:
-        values = record.get(jackknife.KEY, {}).get(metric)
-        return record | {"summary": {metric: values[part] if values else None}}
+    def of_run(record: Record) -> Sequence[float] | None:
+        if not scores.has_diverged(record):
+            return record.get(jackknife.KEY, {}).get(metric)
+        return [0.0] * jackknife.MANY_PARTS  # Only their variation matters.
 
-    by_part = [
-        _means([[{k: on_part(x[k], part) for k in x} for x in group] for group in groups], metric)
-        for part in range(jackknife.PARTS)
-    ]
-    return {seed: [means[seed] for means in by_part] for seed in by_part[0]}
+    def mean(parts: Sequence[Any]) -> np.ndarray | None:
+        return None if any(x is None for x in parts) else jackknife.aligned(parts).mean(axis=0)
+
+    def of_group(group: Sequence[Runs], seed: int) -> np.ndarray | None:
+        return mean(list({runs[seed]["id"]: of_run(runs[seed]) for runs in group}.values()))
+
+    means = {seed: mean([of_group(x, seed) for x in groups]) for seed in _means(groups, metric)}
+    return {seed: parts for seed, parts in means.items() if parts is not None}
 
 
 def _means(groups: Sequence[Sequence[Runs]], metric: str) -> dict[int, float]:

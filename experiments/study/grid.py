@@ -5,7 +5,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ccl_jax.runs.reporting.statistics import INTERVALS, Spread
+from ccl_jax.runs.reporting.statistics import Spread
 from ccl_jax.runs.summary import describe_test_set
 from experiments.study import _time_captions, records, scores
 from experiments.study._quantities import Quantity
@@ -101,7 +101,8 @@ def differences_caption(outcome: Outcome, metric: str) -> str:
         f"Difference in {quantity.difference_heading} from the baseline, paired by seed, "
         "with its 95% confidence interval."
     )
-    notes = [INTERVALS, quantity.direction, outcome.omissions(), _diverged_note(outcome, metric)]
+    notes = [outcome.explain_intervals([metric]), quantity.direction, outcome.omissions()]
+    notes.append(_diverged_note(outcome, metric))
     return " ".join(filter(None, [subject, *notes]))
 
 

@@ -127,6 +127,15 @@ class Outcome:
             comparisons.append(Comparison(method, [cells[index] for index in included], difference))
         return comparisons
 
+    def explain_intervals(self, metrics: Sequence[str]) -> str:
+        """Returns the sentences that explain the intervals of the differences in some metrics."""
+        compared = [*self.comparisons(), *self.comparisons(average=True)]
+        return statistics.explain(
+            self.effect(cells, method, metric).difference
+            for method, cells, _ in compared
+            for metric in metrics
+        )
+
     def short_comparisons(self, most: int = MOST_SHORT_ROWS) -> list[Comparison]:
         """At most `most` comparisons.
 

@@ -11,8 +11,8 @@
     clients    of a task: each client's agent, number of test examples, and metrics on these
     sampled_agents  of a task: the number of agents that the local values cover, unless these are all
     independent_test_examples  the number of test examples, or of their groups; not in earlier records
-    on_test_parts  the pseudo-values of the metrics that are not percentages, see `jackknife`; earlier
-               records on images have them only if their study reported such a metric
+    on_test_parts  the pseudo-values of the final metrics, see `jackknife`; private runs have none for
+               percentages, and neither have records before format 12
     status     "done", or "diverged" with `step` and `reason`
     summary    numbers at the end, or those of the last epoch before divergence; null if undefined
     rows       name -> list over the evaluated epochs; a run with speeds also has `modelled_seconds` and
@@ -66,7 +66,6 @@ from ccl_jax.runs.storage import formats, permissions, task_file
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.training import jackknife
 from ccl_jax.training.loop import Diverged
-from ccl_jax.training.metrics import Metric, of_key
 from experiments import flops
 from experiments._support import machine, package_code
 from experiments.study import claims, inputs, plan, run_identity
@@ -212,7 +211,7 @@ def of(directory: RunDirectory, config: Config, problem: Problem | None = None) 
             **({"inputs": directory.read_json(_INPUTS)} if has_inputs else {}),
             "seed": config.seed,
             **described,
-            jackknife.KEY: _short_parts(parts, stored.metrics if stored else ()),
+            jackknife.KEY: {key: [*map(_short, parts[key])] for key in ends if key in parts},
             **({TEST_SIZE: summary[TEST_SIZE]} if summary.get(TEST_SIZE) else {}),
             "status": "diverged" if diverged else "done",
             **diverged,
@@ -302,12 +301,6 @@ def communication_rounds(record: Record) -> list[int]:
 def _short(number: Any) -> Any:
     """Six significant digits: more than seeds agree on."""
     return float(f"{number:.6g}") if isinstance(number, float) else number
-
-
-def _short_parts(parts: dict[str, list[float]], of_task: Sequence[Metric]) -> Record:
-    """Omits the percentages, whose intervals need only the size of the test set."""
-    needed = (key for key in parts if (metric := of_key(key, of_task)) and metric.unit != "%")
-    return {key: [*map(_short, parts[key])] for key in needed}
 
 
 def made(config: Config, results: Path) -> Record | None:

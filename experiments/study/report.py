@@ -34,7 +34,6 @@ from ccl_jax.runs.reporting.statistics import (
     CANNOT_TELL,
     FEWEST_SEEDS,
     FROM_SEEDS,
-    INTERVALS,
     NO_DIFFERENCE,
     WIDEST_POINTS,
 )
@@ -264,7 +263,7 @@ def _test_set(outcome: Outcome) -> str:
         f"All agents share this test set. Consensus {name} evaluates the average of the agents' models; "
         f"local {name} evaluates each agent's own model.",
         grid.sample_note(outcome),
-        INTERVALS,
+        outcome.explain_intervals(outcome.metrics),
     ]
     if any(outcome.study.quantity(key).needs_clients for key in outcome.metrics):
         sentences.append(
@@ -314,8 +313,9 @@ def caution(outcome: Outcome) -> str:
     )
     text = (
         f"The verdict is “{NO_DIFFERENCE}” if the 95% confidence interval contains 0. It is "
-        f"“{CANNOT_TELL}” {too_wide}if there are "
-        f"fewer than {FEWEST_SEEDS} seeds. Intervals are not corrected for multiple comparisons (this "
+        f"“{CANNOT_TELL}” {too_wide}if there are fewer than {FEWEST_SEEDS} seeds, or if only a bound "
+        "on the sampling error hides a difference."
+        f" Intervals are not corrected for multiple comparisons (this "
         f"study has {len(outcome.comparisons())}): up to one in twenty excludes 0 by chance."
     )
     if has_points:

@@ -140,7 +140,10 @@ def _csv_difference(
         "difference": _number(difference.mean, quantity),
         "95% interval low": _number(difference.low, quantity),
         "95% interval high": _number(difference.high, quantity),
-        statistics.FROM_SEEDS: _number(difference.seed_margin, quantity),
+        "interval basis": difference.basis,
+        statistics.FROM_SEEDS: _number(difference.seed_margin, quantity)
+        if difference.n > 1
+        else "",
         "paired seeds": str(difference.n),
         "verdict": quantity.verdict(difference),
         statistics.SEEDS_NEEDED: str(difference.seeds_needed or "") if quantity.is_share else "",

@@ -34,13 +34,11 @@ class Comparison(NamedTuple):
     @property
     def verdict(self) -> str:
         """What the interval of the difference allows one to say."""
-        verdict, low, high = self.difference.verdict, self.difference.low, self.difference.high
+        _, mean, low, high, *_ = self.difference
+        if low > 0 or high < 0:
+            return BETTER_TOGETHER if self.metric.sign * mean > 0 else BETTER_ALONE
         scale = 1 if _is_proportion(self.metric) else abs(self.alone)
-        if verdict == NO_DIFFERENCE and max(-low, high) > NEGLIGIBLE * scale:
-            return CANNOT_TELL
-        if verdict in (NO_DIFFERENCE, CANNOT_TELL):
-            return verdict
-        return BETTER_TOGETHER if self.metric.sign * self.difference.mean > 0 else BETTER_ALONE
+        return NO_DIFFERENCE if max(-low, high) <= NEGLIGIBLE * scale else CANNOT_TELL
 
     def cells(self) -> list[str]:
         """Returns the two scores, the difference with its interval, and the verdict."""
@@ -55,12 +53,14 @@ class Measured(NamedTuple):
     """One metric of one model on some test examples.
 
     Attributes:
-      values: `[1 + parts]`, its value on all these examples, and without each part of the jackknife.
+      value: Its value.
+      parts: The pseudo-values of the jackknife.
       size: The number of independent examples that limits its precision.
       is_enough: Whether these suffice for an interval.
     """
 
-    values: np.ndarray
+    value: float
+    parts: np.ndarray
     size: int
     is_enough: bool
 
@@ -71,31 +71,38 @@ class TestSets:
     def __init__(self, run: Run, subsets: Sequence[np.ndarray]) -> None:
         self._evaluator, self._metrics = run.evaluation.evaluator, run.config.metrics()
         self._test, self._subsets = run.problem.test, subsets
-        self._part_of = jackknife.assign(self._test.size, self._test.groups, self._test.clients)
-        self._cells = np.full(self._test.size, -1)
+        # Each subset is numbered on its own, so that it gets the parts that it would have at its site.
+        test, self._ranks = self._test, np.zeros(self._test.size, int)
+        self._subset_of, first = np.full(test.size, -1), 0
         for number, subset in enumerate(subsets):
-            self._cells[subset] = number * jackknife.PARTS + self._part_of[subset]
+            own = test.select(subset)
+            self._ranks[subset] = first + jackknife.ranks(own.size, own.groups, own.clients)
+            self._subset_of[subset], first = number, self._ranks.max() + 1
+        if test.groups is not None:  # A group in several subsets stays in one part.
+            _, positions, group_of = np.unique(test.groups, return_index=True, return_inverse=True)
+            self._ranks = self._ranks[positions][group_of]
 
     def measure(
         self, trained: Variables, unions: Sequence[Sequence[int]]
     ) -> list[dict[str, Measured]]:
         """Returns the metrics of a model, by name, for each union of the subsets with these indices."""
-        results = self._evaluator.of_one(trained)
-        rows, found = results.of_consensus(self._cells), []
+        results, few = self._evaluator.of_one(trained), jackknife.FEW_PARTS
+        # Cells matter only for metrics that are no sums, and these have few parts.
+        rows, found = results.of_consensus(self._subset_of * few + self._ranks % few), []
         for union in unions:
             positions = np.concatenate([self._subsets[x] for x in union])
-            rests = (positions[self._part_of[positions] != x] for x in range(jackknife.PARTS))
+            ranks = self._ranks[positions]
+            count = max(few, jackknife.count_parts(len(np.unique(ranks)), results.are_sums))
+            rests = (positions[ranks % count != part] for part in range(count))
             values = [self._compute(results.totals(rows, x)) for x in (positions, *rests)]
-            found.append(
-                {
-                    metric.name: Measured(
-                        np.array([each.get(metric.name, math.nan) for each in values]),
-                        *self._size(metric, positions),
-                    )
-                    for metric in self._metrics
-                }
-            )
+            found.append({x.name: self._measured(x, values, positions) for x in self._metrics})
         return found
+
+    def _measured(
+        self, metric: Metric, values: Sequence[scores.Scores], positions: np.ndarray
+    ) -> Measured:
+        value, *without_part = (each.get(metric.name, math.nan) for each in values)
+        return Measured(value, jackknife.of(np.array(without_part)), *self._size(metric, positions))
 
     def _compute(self, totals: scores.Totals) -> scores.Scores:
         is_empty = not totals.sums["loss"][:, 1].any()
@@ -115,16 +122,15 @@ class TestSets:
 
 
 def compare(metric: Metric, alone: Measured, together: Measured) -> Comparison:
-    """Returns the difference of two models on the same examples, with the jackknife's 95% interval."""
-    difference, *without_part = (together.values - alone.values).tolist()
-    margin = math.nan
-    if alone.is_enough and np.isfinite(without_part).all():
-        variance = (len(without_part) - 1) * np.var(without_part)
-        if _is_proportion(metric):  # As in `paired_difference`, for models that rarely disagree.
-            variance += 2 / alone.size**2
-        margin = statistics.quantile(len(without_part)) * math.sqrt(variance)
-    interval = Difference(alone.size, difference, difference - margin, difference + margin)
-    return Comparison(float(alone.values[0]), float(together.values[0]), interval, metric)
+    """Returns the difference of two models on the same examples, with its 95% interval."""
+    has_parts = alone.is_enough and np.isfinite([*alone.parts, *together.parts]).all()
+    difference = statistics.paired_on_test_set(
+        {0: together.value},
+        {0: alone.value},
+        alone.size if _is_proportion(metric) else None,
+        ({0: together.parts}, {0: alone.parts}) if has_parts else ({}, {}),
+    )
+    return Comparison(alone.value, together.value, difference, metric)
 
 
 def _is_proportion(metric: Metric) -> bool:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ccl_jax.training import jackknife
 from ccl_jax.training.metrics import Metric
 
 CONFIDENCE = 0.95
@@ -25,13 +26,22 @@ FROM_SEEDS = "margin from seeds alone"
 TEST_SIZE = "independent_test_examples"
 """The key of a summary with the number of test examples, or of their groups if they have any."""
 
-SEEDS_ONLY = "seeds only"
-INTERVALS = (
-    "Intervals cover the variation over seeds and the sampling error of the test set, for which "
-    f"percentages use an upper bound. Those marked “{SEEDS_ONLY}” omit that error, and are inconclusive."
-)
+# What an interval rests on, unless it is paired by seed and by test example. Tables show these words.
+TWO_MODELS, BOUND, SEEDS_ONLY = "two models only", "bound", "seeds only"
 
-Parts = Mapping[int, Sequence[float]]
+_EXPLANATIONS = {
+    "": "Intervals cover the variation over seeds and the sampling error of the test set.",
+    TWO_MODELS: (
+        f"An interval marked “{TWO_MODELS}” holds for these two trained models, not for other seeds."
+    ),
+    BOUND: (
+        f"An interval marked “{BOUND}” comes from runs without results on parts of the test set, so it "
+        "uses an upper bound on the sampling error, and can be several times too wide."
+    ),
+    SEEDS_ONLY: f"An interval marked “{SEEDS_ONLY}” omits the sampling error, and is inconclusive.",
+}
+
+Parts = Mapping[int, Sequence[float] | np.ndarray]
 """The pseudo-values of a metric by seed; see `ccl_jax.training.jackknife`."""
 
 # Records have six digits, and any six digits fit some test set of a million examples.
@@ -56,8 +66,8 @@ class Spread(NamedTuple):
 class Difference(NamedTuple):
     """The mean difference of n pairs, and its confidence interval; NaN where there are too few.
 
-    `test_margin` is the half-width that the sampling error of the test set alone would give. If that
-    error is unknown, `is_seeds_only` is true, and the interval is too narrow to show an effect.
+    `test_margin` is the half-width that would remain with any number of seeds. `basis` is "",
+    `TWO_MODELS`, `BOUND` or `SEEDS_ONLY`.
     """
 
     n: int
@@ -65,7 +75,7 @@ class Difference(NamedTuple):
     low: float
     high: float
     test_margin: float = 0.0
-    is_seeds_only: bool = False
+    basis: str = ""
 
     @property
     def seed_margin(self) -> float:
@@ -78,8 +88,9 @@ class Difference(NamedTuple):
         if self.n < FEWEST_SEEDS or math.isnan(self.low):
             return CANNOT_TELL
         if self.low <= 0 <= self.high:
-            return NO_DIFFERENCE
-        if self.is_seeds_only:
+            is_hidden = self.basis == BOUND and abs(self.mean) > self.seed_margin
+            return CANNOT_TELL if is_hidden else NO_DIFFERENCE
+        if self.basis == SEEDS_ONLY:
             return CANNOT_TELL
         return "higher" if self.mean > 0 else "lower"
 
@@ -104,7 +115,7 @@ class Difference(NamedTuple):
         if the test set is unknown or too small for any number of seeds.
         """
         is_open = self.verdict in (NO_DIFFERENCE, CANNOT_TELL)
-        if math.isnan(self.low) or self.is_seeds_only or not is_open:
+        if math.isnan(self.low) or self.basis in (SEEDS_ONLY, TWO_MODELS) or not is_open:
             return None
         from scipy.special import ndtri
 
@@ -121,13 +132,20 @@ class Difference(NamedTuple):
         return "unknown" if self.n == 1 else ""
 
     def text(self, scale: float = 100.0, form: str = ".2f") -> str:
-        """`+1.20 [−0.31, +2.71]`; a dash without any pair, and no interval of one."""
+        """`+1.20 [−0.31, +2.71]`; a dash without any pair."""
         if self.n == 0:
             return "–"
         mean, low, high = (f"{scale * x:+{form}}".replace("-", "−") for x in self[1:4])
         if not math.isfinite(self.low):
             return mean
-        return f"{mean} [{low}, {high}]" + (f" {SEEDS_ONLY}" if self.is_seeds_only else "")
+        return f"{mean} [{low}, {high}] {self.basis}".rstrip()
+
+
+def explain(differences: Iterable[Difference]) -> str:
+    """Returns the sentences that explain the intervals of some differences."""
+    bases = {x.basis for x in differences if not math.isnan(x.low)}
+    bases |= {""} if BOUND in bases else set()
+    return " ".join(text for basis, text in _EXPLANATIONS.items() if basis in bases)
 
 
 def spread(values: Sequence[float]) -> Spread:
@@ -163,35 +181,55 @@ def paired_on_test_set(
 ) -> Difference:
     """Like `paired`, for a metric that all seeds measure on the same test examples.
 
-    The sampling error of these examples does not shrink with more seeds. For proportions, we use the
-    error of two independent ones (Agresti and Caffo, 2000). It is an upper bound if the two methods tend
-    to fail on the same examples. For any other metric, we use the jackknife of the difference.
+    Seeds and test examples are crossed random effects. The variation over seeds already includes the
+    sampling error that each run has on its own. We add only the error that all seeds share, which is the
+    mean covariance of their jackknives (Obuchowski and Rockette, 1995; Hillis, 2007). Each term has its
+    own quantile (Banerjee, 1961), because Hillis's degrees of freedom cover only 92% with three seeds.
+
+    Without pseudo-values, we bound the error of proportions by that of two independent ones (Agresti and
+    Caffo, 2000). Other metrics then get an interval for the seeds only, unless that has no width.
 
     Args:
       values: The method's values, by seed.
       reference: The same for the method that it is compared with.
       examples: The number of independent test examples; None unless the values are proportions.
-      parts: The two methods' pseudo-values. If these are needed but incomplete, the interval
-        covers only the seeds, and seeds that all differ by the same amount give none.
+      parts: The two methods' pseudo-values.
     """
     difference = paired(values, reference)
-    if difference.n < 2:
-        return difference
+    n, mean = difference.n, difference.mean
     seeds = [x for x in values if math.isfinite(values[x] + reference.get(x, math.nan))]
     pairs = np.array([(values[seed], reference[seed]) for seed in seeds])
-    if examples is not None:
+    if seeds and all(seed in side for side in parts for seed in seeds):
+        by_part = jackknife.aligned([side[seed] for side in parts for seed in seeds])
+        test_margin = _shared_margin(by_part[:n] - by_part[n:], examples)
+        basis = TWO_MODELS if n == 1 else ""
+    elif n < 2:
+        return difference
+    elif examples is not None:
         shares = (examples * pairs.mean(axis=0).clip(0, 1) + 1) / (examples + 2)
-        test_margin = quantile(np.inf) * math.sqrt(np.sum(shares * (1 - shares)) / (examples + 2))
-    elif all(seed in side for side in parts for seed in seeds):
-        by_part = np.mean([np.subtract(parts[0][seed], parts[1][seed]) for seed in seeds], axis=0)
-        test_margin = quantile(len(by_part)) * float(by_part.std(ddof=1)) / math.sqrt(len(by_part))
+        variance = np.sum(shares * (1 - shares)) / (examples + 2)
+        test_margin, basis = quantile(np.inf) * math.sqrt(variance), BOUND
     elif difference.seed_margin <= 1e-12 * np.abs(pairs).max():
         return difference._replace(low=math.nan, high=math.nan)
     else:
-        return difference._replace(is_seeds_only=True)
-    margin = math.hypot(difference.seed_margin, test_margin)
-    n, mean = difference.n, difference.mean
-    return Difference(n, mean, mean - margin, mean + margin, test_margin)
+        return difference._replace(basis=SEEDS_ONLY)
+    margin = math.hypot(difference.seed_margin if n > 1 else 0, test_margin)
+    return Difference(n, mean, mean - margin, mean + margin, test_margin, basis)
+
+
+def _shared_margin(differences: np.ndarray, examples: float | None) -> float:
+    """Returns the margin for the error that all seeds share, given pseudo-values `[seeds, parts]`."""
+    seeds, parts = differences.shape
+    if parts < 2:
+        return math.nan
+    covariances = np.cov(differences).reshape(seeds, seeds)
+    shared = covariances[np.triu_indices(seeds, 1 if seeds > 1 else 0)].mean()
+    variance = np.maximum(shared, 0) / parts
+    if examples is not None:
+        # Models that rarely disagree would get too narrow an interval. Like Bonett and Price (2012), we
+        # add one disagreement in each direction.
+        variance += 2 / (seeds * examples**2)
+    return quantile(parts) * math.sqrt(variance)
 
 
 def infer_test_size(accuracies: Iterable[float | None]) -> int | None:
@@ -236,33 +274,23 @@ def first_reaching(
 def paired_difference(
     correct: np.ndarray, reference: np.ndarray, groups: np.ndarray | None = None
 ) -> Difference:
-    """Estimates the difference in accuracy between two methods on the same test images.
-
-    Two methods often disagree on only a few images, and a plain interval is then too narrow: without
-    any disagreement it has width 0. As in the interval of Bonett and Price (2012), we add one group
-    that only the first method gets right and one that only the reference gets right.
+    """Like `paired_on_test_set`, given whether two methods classify each example correctly.
 
     Args:
-      correct: `[seeds, n]` bool, whether the method classifies each image correctly.
+      correct: `[seeds, n]` bool, for the method.
       reference: The same for the method that it is compared with.
-      groups: `[n]` the group of each image, or None.
-
-    Returns:
-      The number of groups, the observed difference, and its 95% interval. With several seeds the
-      interval also includes the variation between them.
+      groups: `[n]` the group of each example, or None.
     """
-    differences = correct.astype(float) - reference
-    totals, sizes = _sum_by_group(differences.mean(axis=0), groups)
-    count, typical_size = len(sizes), sizes.mean()
-    totals = np.append(totals, [typical_size, -typical_size])
-    sizes = np.append(sizes, [typical_size, typical_size])
-    variance = _jackknife_variance(totals, sizes)
-    if len(differences) > 1:
-        variance += differences.mean(axis=1).var(ddof=1) / len(differences)
-    centre = totals.sum() / sizes.sum()
-    margin = quantile(len(sizes)) * np.sqrt(variance)
-    low, high = np.clip([centre - margin, centre + margin], -1, 1).tolist()
-    return Difference(count, float(differences.mean()), low, high)
+    ranks = jackknife.ranks(correct.shape[1], groups)
+    units = int(ranks.max()) + 1
+    parts = jackknife.count_parts(units)
+    is_kept = ranks[:, None] % parts != np.arange(parts)
+    sizes = np.maximum(is_kept.sum(axis=0), 1)
+    values, pseudo_values = [], []
+    for side in (correct, reference):
+        values.append(dict(enumerate(side.mean(axis=1))))
+        pseudo_values.append(dict(enumerate(jackknife.of(side.astype(float) @ is_kept / sizes))))
+    return paired_on_test_set(values[0], values[1], units, (pseudo_values[0], pseudo_values[1]))
 
 
 def accuracy_interval(correct: np.ndarray, groups: np.ndarray | None = None) -> tuple[float, float]:

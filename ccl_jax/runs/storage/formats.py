@@ -15,7 +15,7 @@ import numpy as np
 
 from ccl_jax import privacy
 
-FORMAT = 11
+FORMAT = 12
 
 PRIVACY_DEFAULTS = {"dp_delta": 1e-5, "dp_unit": "image", "dp_secret": False}
 """The values of the privacy settings that were not passed, up to format 8. Format 9 stores None."""

@@ -19,7 +19,7 @@ _ENTRIES = (
     *("config.json", "dataset.json", "partition.json", "privacy.json", "task.json"),
     *("manifest.json", "frozen.json", "frozen.npz"),
     *("metrics.jsonl", "summary.json", "trackers.json", "matrix_axes.txt", "personal.npz"),
-    *("checkpoints", "figures", "tensorboard"),
+    *("test_examples.npz", "checkpoints", "figures", "tensorboard"),
     *("sweep.json", "flags.json", "comparison.json", "seed-*", "inputs.json", "record.json"),
     *("site.json", "site.log", "site_task.json", "program.json", "failure.json", "sum-*.json"),
     *("scores.json", "validation.jsonl", "early_stopping.jsonl", "model.npz", "best.npz"),

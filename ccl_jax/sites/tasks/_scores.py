@@ -62,7 +62,7 @@ def compare_with_alone(run: Run, consensus: Variables, stopping: alone.Stopping 
     entries = {}
     for metric in run.config.metrics():
         found = comparison.compare(metric, before[metric.name], after[metric.name])
-        size, *interval = found.difference[:4]
+        size, interval = before[metric.name].size, found.difference[1:4]
         values = dict(zip(COMPARED, (found.alone, found.together, *interval), strict=True))
         entries[metric.name] = values | {"size": size, "verdict": found.verdict}
     return {"comparison": entries}
