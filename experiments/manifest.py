@@ -25,7 +25,7 @@ from ccl_jax.data import images
 from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.sets import folders
 from ccl_jax.runs.summary import text_table
-from experiments._support import commands, contact_sheet
+from experiments._support import commands, contact_sheet, csv_files
 
 Classes = Mapping[tuple[str, str], Sequence[folders.Row]]
 """The images by site and class."""
@@ -110,7 +110,8 @@ def _show(values: flags.FlagValues) -> None:
     read = folders.read_template if values.template else folders.read_manifest
     manifest = read(root, layout)
     with commands.new_text(output) as file:
-        folders.write_csv(manifest, file)
+        file.write("\ufeff")  # Excel needs the byte-order mark to recognise UTF-8.
+        csv_files.write_rows(file, folders.as_rows(manifest))
     if values.template:
         _describe_template(manifest, output)
     else:

@@ -30,9 +30,9 @@ def write_columns(path: Path | None, columns: Mapping[str, Any]) -> None:
 
     table = pyarrow.table(dict(columns))
     for position, column in enumerate(table.columns):
-        if pyarrow.types.is_string(column.type):
+        if not pyarrow.types.is_primitive(column.type):
             cells = [f"'{cell}" if _is_formula(cell) else cell for cell in column.to_pylist()]
-            table = table.set_column(position, table.field(position), [cells])
+            table = table.set_column(position, table.column_names[position], [cells])
     body = io.BytesIO()
     pyarrow.csv.write_csv(table, body, pyarrow.csv.WriteOptions(include_header=False))
     with commands.new_text(path) if path else contextlib.nullcontext(sys.stdout) as file:

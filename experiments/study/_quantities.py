@@ -208,11 +208,7 @@ class Quantity:
         """Returns the columns of a difference in a table."""
         form = self._format(*difference[1:4], digits=3)
         is_visible = difference.n > 1 and float(f"{self.scale * difference.test_margin:{form}}") > 0
-        from_seeds = (
-            f"±{self.scale * difference.seed_margin:{form}}"
-            if is_visible and difference.n > 1
-            else ""
-        )
+        from_seeds = f"±{self.scale * difference.seed_margin:{form}}" if is_visible else ""
         return {
             "difference [95% interval]": self.show_difference(difference),
             statistics.FROM_SEEDS: from_seeds,

@@ -11,6 +11,9 @@ from experiments.study import _time_captions, records, scores
 from experiments.study._quantities import Quantity
 from experiments.study.outcome import Outcome, Table, as_table, capital, describe_cells
 from experiments.study.plan import Cell
+from experiments.study.search import Space
+
+_EDGE = "edge"
 
 
 class Entry(NamedTuple):
@@ -106,10 +109,32 @@ def differences_caption(outcome: Outcome, metric: str) -> str:
     return " ".join(filter(None, [subject, *notes]))
 
 
-def learning_rate(outcome: Outcome, cell: Cell, method: str) -> str:
+def learning_rate(outcome: Outcome, cell: Cell, method: str, is_marked: bool = True) -> str:
     """Returns the learning rate of a method at a grid point, or "" if it has no run."""
-    runs = list(outcome.runs(cell, method).values())
-    return f"{records.value(runs[0], 'lr'):g}" if runs else ""
+    if not (runs := list(outcome.runs(cell, method).values())):
+        return ""
+    mark = f" ({_EDGE})" if is_marked and is_at_edge(outcome, cell, method) else ""
+    return f"{records.value(runs[0], 'lr'):g}{mark}"
+
+
+def is_at_edge(outcome: Outcome, cell: Cell, method: str) -> bool:
+    """Whether tuning has chosen a rate at the edge of those that it tried."""
+    study, runs = outcome.study, list(outcome.runs(cell, method).values())
+    if study.tune is None or not runs:
+        return False
+    tuned = study.tune.same_lr.get(method, method)
+    if not study.tuned(tuned):
+        return False
+    rates = study.space(tuned, study.tuning_cell(cell, method)).ranges["lr"]
+    return bool(Space({"lr": rates}).near_end({"lr": records.value(runs[0], "lr")}))
+
+
+def edge_note(outcome: Outcome) -> str:
+    """Names the methods whose results may improve with a wider grid of rates."""
+    methods = dict.fromkeys(m for cell, m in outcome.pairs if is_at_edge(outcome, cell, m))
+    if not methods:
+        return ""
+    return f"A rate at the {_EDGE} of its grid, which may not be the best: {'; '.join(methods)}."
 
 
 def learning_rates(outcome: Outcome) -> Table:
@@ -130,7 +155,7 @@ def learning_rates_caption(outcome: Outcome) -> str:
     sentences += [f"{m} uses the rate of {sources[m]}." for m in study.methods if m in sources]
     if fixed := [m for m in study.methods if m not in sources and not study.tuned(m)]:
         sentences.append(f"Not tuned: {'; '.join(fixed)}.")
-    return " ".join(sentences)
+    return " ".join([*sentences, edge_note(outcome)]).rstrip()
 
 
 def blocks(count: int, largest: int) -> list[slice]:
@@ -172,6 +197,7 @@ def _caption(outcome: Outcome, metric: str, seeds: Sequence[int]) -> str:
     else:
         sentences = [f"{subject}: mean ± standard deviation over {len(seeds)} seeds ({listed})."]
     sentences += filter(None, [quantity.direction, _diverged_note(outcome, metric)])
+    sentences += filter(None, [edge_note(outcome)])
     if metric.startswith("local_"):
         sentences += filter(None, [sample_note(outcome)])
     if len({record["id"] for record in outcome.records}) < len(outcome.records):

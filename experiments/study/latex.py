@@ -59,8 +59,8 @@ def tables(outcome: Outcome) -> str:
         parts.extend(_floats(tabulars, f"{study.title.rstrip('.')}. {caption}", f"tab:{label}"))
 
     if study.ranking:
-        caption = f"{ranking.CAPTION} {outcome.deciding.direction}".strip()
-        add("ranking", caption, _ranking_tabulars(outcome))
+        caption = " ".join([ranking.CAPTION, outcome.deciding.direction, grid.edge_note(outcome)])
+        add("ranking", caption.strip(), _ranking_tabulars(outcome))
     for metric in outcome.metrics:
         means = grid.of(outcome, metric)
         add(metric, means.caption, _grid_tabulars(means.table(), means.columns))

@@ -39,12 +39,14 @@ def replace_formulas(
 
 @functools.cache
 def _is_valid(formula: str) -> bool:
-    """An invalid formula would make every figure and LaTeX table fail, so it is shown as text."""
+    """Only formulas of known symbols are typeset. Others could fail, or run commands in LaTeX."""
     plots.load_matplotlib()
     from matplotlib.mathtext import MathTextParser
 
     try:
         MathTextParser("path").parse(formula)
+        # The parser does not look inside \text, where LaTeX would run any command.
+        MathTextParser("path").parse(re.sub(r"\\text(?![A-Za-z])", r"\\mathrm", formula))
     except ValueError:
         return False
     return True

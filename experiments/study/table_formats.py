@@ -121,7 +121,9 @@ def _csv_row(outcome: Outcome, method: str, metric: str) -> dict[str, str]:
     row["treatment of diverged runs"] = quantity.treatment
     row["baseline"] = outcome.study.reference_of(method) or ""
     for cell in outcome.cells:
-        add(cell, {"learning rate": grid.learning_rate(outcome, cell, method)})
+        add(cell, {"learning rate": grid.learning_rate(outcome, cell, method, is_marked=False)})
+        is_at_edge = grid.is_at_edge(outcome, cell, method)
+        add(cell, {"rate at the edge of its grid": "yes" if is_at_edge else ""})
         add(cell, _csv_difference(outcome, [cell], method, metric))
     if len(outcome.cells) > 1:
         cells = outcome.cells_of(method)

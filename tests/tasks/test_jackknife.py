@@ -1,47 +1,58 @@
-"""The sampling error of the test set, for metrics that are not percentages."""
+"""What a run keeps of its test examples: the result of each, and the values on parts."""
 
 import numpy as np
+import pytest
 from flax import linen as nn
 
 import ccl_jax
-from ccl_jax.runs.reporting import statistics
 from ccl_jax.training import jackknife
 
 
 def test_groups_stay_whole_and_clients_are_divided_evenly():
     groups, clients = np.arange(120) // 2, np.repeat([0, 1], [40, 80])
-    parts = jackknife.assign(120, groups, clients)
+    parts = jackknife.ranks(120, groups, clients) % 10
     assert (parts[::2] == parts[1::2]).all()
     assert np.bincount(parts[:40]).tolist() == [4] * 10
 
 
-def test_intervals_cover_a_difference_of_medians_that_all_seeds_agree_on():
-    rng, covered = np.random.default_rng(0), 0
-    parts = jackknife.assign(200, None)
-    for _ in range(300):
-        errors = rng.normal([[0.1], [0.0]], size=(2, 200))
-        values = [dict.fromkeys(range(3), np.median(x)) for x in errors]
-        rests = [[{"x": np.median(x[parts != k])} for k in range(10)] for x in errors]
-        pseudo = [dict.fromkeys(range(3), jackknife.pseudo_values(x)["x"]) for x in rests]
-        found = statistics.paired_on_test_set(*values, None, tuple(pseudo))
-        covered += found.low <= 0.1 <= found.high
-    assert covered >= 0.9 * 300
-
-
-def test_a_run_stores_the_loss_of_each_part(registries):
-    x = np.sin(np.arange(40, dtype=np.float32))[:, None]
-    clients = np.repeat([0, 1], 20)
+def test_a_run_stores_the_loss_of_each_example_and_of_each_part(registries, tmp_path):
+    x = np.sin(np.arange(300, dtype=np.float32))[:, None]
+    clients = np.repeat([0, 1], 150)
     data = ccl_jax.tasks.TaskData((x, x[:, 0]), (x, 2 * x[:, 0]), clients, clients)
     loss_fn = lambda outputs, targets: (outputs[:, 0] - targets) ** 2
     ccl_jax.tasks.register("line", model=nn.Dense(1), loss_fn=loss_fn)(lambda data_dir: data)
     config = ccl_jax.Config(task="line", agents=2, algorithm="isolated", epochs=1, devices=1)
-    result = ccl_jax.train(config.replace(quiet=True), save=False)
+    result = ccl_jax.train(config.replace(quiet=True, figures=False, workdir=str(tmp_path / "run")))
 
     kernel, bias = (np.array(result.params[name]).reshape(2, 1) for name in ("kernel", "bias"))
     losses = (kernel * x.T + bias - 2 * x.T) ** 2
-    parts = jackknife.assign(40, None, clients)
-    expected = {"local_loss_mean": losses.mean(axis=0), "own_loss_mean": losses[clients, range(40)]}
+    parts = jackknife.ranks(300, None, clients) % 50
+    expected = {
+        "local_loss_mean": losses.mean(axis=0),
+        "own_loss_mean": losses[clients, range(300)],
+    }
     for key, by_example in expected.items():
-        # Pseudo-values amplify the rounding of float32 about ten times.
         found = result[jackknife.KEY][key]
-        np.testing.assert_allclose(found, np.bincount(parts, by_example) / 4, atol=1e-4)
+        np.testing.assert_allclose(found, np.bincount(parts, by_example) / 6, atol=1e-4)
+
+    with np.load(tmp_path / "run/test_examples.npz") as stored:
+        np.testing.assert_allclose(stored["local_loss_mean"], losses.mean(axis=0), atol=1e-5)
+        assert stored["consensus_loss"].mean() == pytest.approx(result["consensus_loss"], rel=1e-5)
+        assert stored["client"].tolist() == clients.tolist()
+
+
+@pytest.mark.parametrize(
+    ("size", "settings", "parts"),
+    [(49, {}, {}), (50, {}, {"accuracy": 10, "loss": 10}), (250, {"dp_epsilon": 3}, {"loss": 10})],
+)
+def test_no_part_has_few_examples_and_a_private_run_keeps_less(
+    size, settings, parts, registries, tmp_path
+):
+    x = np.random.default_rng(0).normal(size=(100 + size, 2))
+    data = ccl_jax.tasks.TaskData(*((rows, rows[:, 0] > 0) for rows in np.split(x, [100])))
+    ccl_jax.tasks.register("signs", model=nn.Dense(2))(lambda data_dir: data)
+    config = ccl_jax.Config(task="signs", agents=2, epochs=1, devices=1, quiet=True, figures=False)
+    stored = ccl_jax.train(config.replace(workdir=str(tmp_path / "run"), **settings))[jackknife.KEY]
+    of_consensus = (key for key in stored if key.startswith("consensus_"))
+    assert {key.removeprefix("consensus_"): len(stored[key]) for key in of_consensus} == parts
+    assert (tmp_path / "run/test_examples.npz").exists() == (not settings)

@@ -226,9 +226,9 @@ def _shared_margin(differences: np.ndarray, examples: float | None) -> float:
     shared = covariances[np.triu_indices(seeds, 1 if seeds > 1 else 0)].mean()
     variance = np.maximum(shared, 0) / parts
     if examples is not None:
-        # Models that rarely disagree would get too narrow an interval. Like Bonett and Price (2012), we
-        # add one disagreement in each direction.
-        variance += 2 / (seeds * examples**2)
+        # Models that rarely disagree would get too narrow an interval, so a pair of runs has at least
+        # the variance of four disagreements.
+        variance += np.maximum(4 / examples**2 - covariances.diagonal().mean() / parts, 0) / seeds
     return quantile(parts) * math.sqrt(variance)
 
 
@@ -284,12 +284,13 @@ def paired_difference(
     ranks = jackknife.ranks(correct.shape[1], groups)
     units = int(ranks.max()) + 1
     parts = jackknife.count_parts(units)
-    is_kept = ranks[:, None] % parts != np.arange(parts)
-    sizes = np.maximum(is_kept.sum(axis=0), 1)
+    part_of = ranks % parts
+    sizes = np.maximum(len(ranks) - np.bincount(part_of), 1)
     values, pseudo_values = [], []
     for side in (correct, reference):
         values.append(dict(enumerate(side.mean(axis=1))))
-        pseudo_values.append(dict(enumerate(jackknife.of(side.astype(float) @ is_kept / sizes))))
+        rests = np.array([row.sum() - np.bincount(part_of, row) for row in side])
+        pseudo_values.append(dict(enumerate(jackknife.of(rests / sizes))))
     return paired_on_test_set(values[0], values[1], units, (pseudo_values[0], pseudo_values[1]))
 
 

@@ -5,14 +5,14 @@ and patient of each image; `_validate` checks the result and completes the split
 the rules. `_trials` tries the flags that a message offers, and `read_template` lists a folder that no
 rule can read.
 
-`read_manifest` returns the table, and `write_csv` saves it. `find`, `find_site`, `find_sites` and
+`read_manifest` returns the table, and `as_rows` its cells. `find`, `find_site`, `find_sites` and
 `find_several` convert it to training and test images, and `find_all` to images for prediction.
 """
 
 from ccl_jax.data.sets.folders._files import CONTACT_SHEET
 from ccl_jax.data.sets.folders._images import FolderImages, Found
 from ccl_jax.data.sets.folders._manifest import Manifest, Row
-from ccl_jax.data.sets.folders._manifest_file import write_csv
+from ccl_jax.data.sets.folders._manifest_file import as_rows
 from ccl_jax.data.sets.folders._prediction import find_all
 from ccl_jax.data.sets.folders._reader import (
     find,

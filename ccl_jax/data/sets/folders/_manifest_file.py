@@ -1,9 +1,7 @@
-"""Writes a manifest as CSV, and reads an edited one literally."""
+"""Lists the rows of a manifest file, and reads an edited one literally."""
 
-import csv
 import re
-from collections.abc import Mapping, Sequence
-from typing import TextIO
+from collections.abc import Iterator, Mapping, Sequence
 
 from ccl_jax.data.dataset import IMAGE, PATIENT
 from ccl_jax.data.sets import spelling
@@ -30,17 +28,15 @@ _CONVERTED = re.compile(
 Record = Mapping[str, str]
 
 
-def write_csv(manifest: Manifest, file: TextIO) -> None:
-    """Writes a manifest. A leading apostrophe keeps cells such as 007 as text in a spreadsheet."""
-    file.write("\ufeff")  # Excel needs the byte-order mark to recognise UTF-8.
-    writer = csv.writer(file, lineterminator="\n")
-    writer.writerow(_COLUMNS)
+def as_rows(manifest: Manifest) -> Iterator[Sequence[str]]:
+    """Yields the rows of a file. An apostrophe keeps cells such as 007 as text in a spreadsheet."""
+    yield _COLUMNS
     for row in manifest.rows:
         group = Group(unit="") if row.group.unit == IMAGE else row.group
         values = (_path(row.file), row.label.text, row.site.text, group.name, row.split.text)
         sources = (row.label.source, row.site.source, group.source, row.split.source)
         cells = (*values, row.skipped, group.unit, *sources)
-        writer.writerow(f"'{cell}" if _CONVERTED.fullmatch(cell) else cell for cell in cells)
+        yield [f"'{cell}" if _CONVERTED.fullmatch(cell) else cell for cell in cells]
 
 
 def _path(file: File) -> str:
