@@ -140,4 +140,4 @@ def _comparison_table(config: Config, scores: Row) -> str:
         )
     else:
         reason = f"By the {first.metric.name} at this site: {first.verdict}."
-    return f"\n{table}\n{reason}"
+    return f"\n{table}\n{reason} The intervals hold for these two models only."

@@ -110,8 +110,10 @@ def differences(outcome: Outcome) -> Drawing:
         "Mean and 95% confidence interval. Ticks mark individual grid points. Very wide intervals are "
         "clipped."
     )
-    if any(row.difference.basis for row in rows):
-        caption += f" {statistics.explain(row.difference for row in rows)}"
+    if any(row.difference.basis == statistics.SEEDS_ONLY for row in rows):
+        caption += (
+            " The intervals cover only the seeds, and omit the sampling error of the test set."
+        )
     total = len(outcome.short_comparisons(most=study.total))
     selection = (
         f"the {len(rows)} most significant of {total} comparisons" if len(rows) < total else ""

@@ -63,6 +63,7 @@ class Outcome:
         recorded = {key for record in self.records for key in record["summary"]}
         self.metrics = (*study.metrics, *(x for x in study.optional_metrics if x in recorded))
         self._runs: dict[tuple[Cell, str], dict[int, Record]] = {}
+        self._effects: dict[tuple[tuple[Cell, ...], str, str], effects.Effect] = {}
         for job, record in found:
             self._runs.setdefault((job.cell, job.method), {})[record["seed"]] = record
         every = itertools.product(study.cells, study.methods)
@@ -95,8 +96,10 @@ class Outcome:
 
     def effect(self, cells: Sequence[Cell], method: str, name: str) -> effects.Effect:
         """Returns the mean difference between a method and its baseline over grid points."""
-        points = [self.point(cell, method) for cell in cells]
-        return effects.mean_effect(points, self.study.quantity(name))
+        if (key := (tuple(cells), method, name)) not in self._effects:
+            points = [self.point(cell, method) for cell in cells]
+            self._effects[key] = effects.mean_effect(points, self.study.quantity(name))
+        return self._effects[key]
 
     def _compared(self, cell: Cell, method: str) -> frozenset[tuple[str, str]]:
         """The ids of what is compared, of each seed that both have."""

@@ -162,14 +162,14 @@ def test_methods_with_several_seeds_have_differences_and_a_verdict(tmp_path, cap
     lines = words(capsys.readouterr().out)
     start = lines.index("difference in local mean points [95% interval] verdict seeds needed")
     # The variances are 129 and 151, and the seeds needed are about 2.8^2 times as many.
-    assert lines[start + 1 : start + 7] == [
-        "b against a +10.00 [+7.52, +12.48] better 3",
-        "c against a +5.00 [−23.21, +33.21] cannot tell 3 about 1,000",
-        "c against b −5.00 [−35.53, +25.53] cannot tell 3 about 1,200",
-        "needed: seeds to detect 1 point (80% power).",
-        "",
-        "±: standard deviation over seeds. Differences are paired by seed.",
+    assert lines[start + 1 : start + 4] == [
+        "b against a +10.00 [+7.52, +12.48] bound better 3",
+        "c against a +5.00 [−23.21, +33.21] bound cannot tell 3 about 1,000",
+        "c against b −5.00 [−35.53, +25.53] bound cannot tell 3 about 1,200",
     ]
+    assert lines[start + 4].startswith(
+        "needed: seeds to detect 1 point (80% power). Intervals cover"
+    )
 
 
 def test_a_seed_that_still_trains_is_not_averaged_with_those_that_are_done(tmp_path, capsys):

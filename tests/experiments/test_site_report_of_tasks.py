@@ -17,7 +17,7 @@ def test_the_interval_of_a_mean_is_that_of_a_paired_t_test():
     before, after = np.random.default_rng(0).normal([[2], [1]], 0.3, size=(2, 10))
 
     def measured(x, is_enough=True):
-        return comparison.Measured(np.array([x.mean(), *(x.sum() - x) / 9]), 100, is_enough)
+        return comparison.Measured(x.mean(), x, 100, is_enough)
 
     found = comparison.compare(LOSS, measured(before), measured(after))
     wanted = stats.ttest_rel(after, before).confidence_interval()

@@ -33,7 +33,7 @@ def interval(gains, accuracies):
     mean = np.mean(gains)
     margin = np.hypot(stats.ttest_1samp(gains, 0).confidence_interval().high - mean, of_images)
     mean, low, high = (f"{x:+.2f}" for x in (mean, mean - margin, mean + margin))
-    return f"{mean} [{low}, {high}]".replace("-", "−")
+    return f"{mean} [{low}, {high}] bound".replace("-", "−")
 
 
 def test_all_pages_are_up_to_date():

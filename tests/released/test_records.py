@@ -43,7 +43,7 @@ def test_they_are_reported_as_there(results, capsys):
     # Rows of the page that 2e3e69d made itself.
     assert "| QG-DSGDm-N | 2 | 39.44 ± 16.50 | 39.58 ± 16.50 | 39.03 ± 16.30 |" in text
     assert "| 39.72 ± 16.11 | 39.65 ± 16.40 | 39.03 ± 16.30 | +0.28 [" in text
-    assert "] | ±3.53 |" in text  # Its interval [−3.25, +3.81] covered only the seeds.
+    assert "] bound | ±3.53 |" in text  # Its interval [−3.25, +3.81] covered only the seeds.
     assert "\n\n**Found.** Nothing.\n\n" in text and "****" not in text
 
 

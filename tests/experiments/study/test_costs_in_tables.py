@@ -36,7 +36,7 @@ def test_tied_seeds_on_a_small_test_set_cannot_tell():
     header, (row, *_) = outcome.table_of(outcome.comparisons())
     first = header.index("difference [95% interval]")
     # 1.96 * sqrt(2 * 37 * 5 / 42**3) = 0.1385.
-    assert row[first : first + 3] == ["+0.00 [−13.85, +13.85]", "±0.00", "cannot tell"]
+    assert row[first : first + 3] == ["+0.00 [−13.85, +13.85] bound", "±0.00", "cannot tell"]
 
 
 def test_adam_accepts_the_weight_decay_0_of_a_plan(tmp_path):

@@ -126,7 +126,7 @@ def test_where_one_method_is_compared_the_clearest_cells_are_shown(write):
     _, rows = many.table_of(many.short_comparisons())
     assert len(rows) == 8 and rows[0][:2] == ["alpha 0.1", "ccl"]
     _, (row,) = many.table_of(many.comparisons(average=True))
-    assert row[0] == "mean of 9" and row[-3:] == ["+2.00 [+2.00, +2.00]", "higher", "3"]
+    assert row[0] == "mean of 9" and row[-3:] == ["+2.00 [+2.00, +2.00] bound", "higher", "3"]
 
 
 def test_of_too_many_methods_those_that_differ_most_clearly(write):

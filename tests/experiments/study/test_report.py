@@ -38,8 +38,9 @@ def test_what_the_page_opens_with(found, study, tmp_path):
 
 Accuracy is measured on all test images of digits. All agents share this test set. Consensus accuracy \
 evaluates the average of the agents' models; local accuracy evaluates each agent's own model. \
-Intervals cover the variation over seeds and the sampling error of the test set, for which percentages \
-use an upper bound. Those marked “seeds only” omit that error, and are inconclusive.
+Intervals cover the variation over seeds and the sampling error of the test set. An interval marked \
+“bound” comes from runs without results on parts of the test set, so it uses an upper bound on the \
+sampling error, and can be several times too wide.
 
 ![Difference between each method and its baseline](differences.png)
 
@@ -59,12 +60,12 @@ Diverged runs are counted as chance accuracy.
 | difference [95% interval] | verdict | seeds to detect 1 point (80% power) | seeds \
 | diverged (method, baseline) |
 |---|---|---|---|---|---|---|---|---|---|
-| alpha 0.1 | ccl | plain | 83.01 ± 1.01 | 81.01 ± 1.01 | +2.00 [+2.00, +2.00] | higher |  | 3 |  |
-| alpha 0.1 | both | ccl | 81.01 ± 1.01 | 83.01 ± 1.01 | −2.00 [−2.00, −2.00] | lower |  | 3 |  |
+| alpha 0.1 | ccl | plain | 83.01 ± 1.01 | 81.01 ± 1.01 | +2.00 [+2.00, +2.00] bound | higher |  | 3 |  |
+| alpha 0.1 | both | ccl | 81.01 ± 1.01 | 83.01 ± 1.01 | −2.00 [−2.00, −2.00] bound | lower |  | 3 |  |
 | alpha 0.1 | far | plain | 81.01 ± 1.01 | 81.01 ± 1.01 | +0.00 [−0.00, +0.00] \
 | no difference seen | about 3 | 3 |  |
-| alpha 1 | ccl | plain | 83.10 ± 1.10 | 81.10 ± 1.10 | +2.00 [+2.00, +2.00] | higher |  | 3 |  |
-| alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] | lower |  | 3 |  |
+| alpha 1 | ccl | plain | 83.10 ± 1.10 | 81.10 ± 1.10 | +2.00 [+2.00, +2.00] bound | higher |  | 3 |  |
+| alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] bound | lower |  | 3 |  |
 | alpha 1 | far | plain | 57.40 ± 41.06 | 81.10 ± 1.10 | −23.70 [−125.67, +78.27] \
 | cannot tell | about 13,000 | 3 | 1, 0 |
 
@@ -104,7 +105,8 @@ def test_what_is_folded(found):
     ]
     other_metrics = parts["Differences in the other metrics"]
     assert (
-        "| mean of 2 | ccl | plain | +2.00 [+2.00, +2.00] | +2.00 [+2.00, +2.00] |" in other_metrics
+        "| mean of 2 | ccl | plain | +2.00 [+2.00, +2.00] bound | +2.00 [+2.00, +2.00] bound |"
+        in other_metrics
     )
     # One of six pairs differs, by 10 - 81.1 points. The seeds needed are about (2.8 * 20.5)^2.
     assert re.search(

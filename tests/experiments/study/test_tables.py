@@ -126,15 +126,40 @@ def test_latex_and_csv_have_differences_and_tuned_rates(write):
     found = outcome.Outcome(study, runs)
     # The differences are 2, 3 and 4 points, and t(0.975, 2) / sqrt(3) is 2.484.
     lines = latex.tables(found).splitlines()
-    assert r"$\alpha$ = 0.1 & +3.00 {[}+0.52, +5.48{]} & higher & 3 \\" in lines
+    assert r"$\alpha$ = 0.1 & +3.00 {[}+0.52, +5.48{]} bound & higher & 3 \\" in lines
     assert r"\label{tab:mine-digits-consensus-accuracy-differences}" in lines
-    assert r"ccl & 0.3 & 0.3 \\" in lines
+    assert r"ccl & 0.3 (edge) & 0.3 (edge) \\" in lines
     plain, ccl, *_ = csv.DictReader(table_formats.csv(found).splitlines())
     for place in ("alpha 0.1", "overall"):
         names = ("difference", "95% interval low", "95% interval high")
         assert [round(float(ccl[f"{place}: {name}"]), 3) for name in names] == [3, 0.516, 5.484]
         assert plain[f"{place}: difference"] == ""
     assert (ccl["baseline"], ccl["alpha 1: learning rate"]) == ("plain", "0.3")
+    assert ccl["alpha 1: rate at the edge of its grid"] == "yes"
+    assert ccl["overall: interval basis"] == "bound"
+
+
+@pytest.mark.parametrize(("rate", "is_at_edge"), [(0.1, False), (0.3, True)])
+def test_every_format_marks_a_rate_at_the_edge_of_its_grid(rate, is_at_edge, write, tmp_path):
+    tune = (
+        '[tune]\nlr = [0.03, 0.1, 0.3]\nvalidation = 0.2\nseeds = [9]\nsame_lr = { ccl = "plain" }'
+    )
+    study = catalogue.load(write(STUDY + tune))
+    jobs = study.jobs({(method, ("alpha 0.1",)): {"lr": rate} for method in ("plain", "ccl")})
+    found = outcome.Outcome(study, [(job, made_up(job)) for job in jobs])
+    table_formats.write(found, tmp_path)
+    texts = [(tmp_path / name).read_text(encoding="utf-8") for name in ("table.md", "table.tex")]
+    texts.append(" ".join(table_formats.terminal(grid.of(found, found.metric)).split()))
+    assert ["may not be the best: plain; ccl." in text for text in texts] == [is_at_edge] * 3
+    assert (",yes," in table_formats.csv(found)) == is_at_edge
+
+
+@pytest.mark.parametrize(
+    "formula", [r"$\text{\input{x}}$", r"$\text{^^5cinput x}$", r"$\input{x}$"]
+)
+def test_a_formula_cannot_run_a_command(formula):
+    assert latex.escape(formula).startswith(r"\$\textbackslash{}")
+    assert latex.escape(r"$\tau_\text{max} = 4$") == r"$\tau_\text{max} = 4$"
 
 
 def test_only_whole_words_are_typeset_as_symbols():

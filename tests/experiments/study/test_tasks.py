@@ -348,7 +348,7 @@ def test_the_interval_of_an_error_includes_the_test_set_or_shows_no_effect(write
     table_formats.write(outcome, tmp_path)
     for text in (page(outcome), *((tmp_path / x).read_text() for x in ("table.md", "table.tex"))):
         assert_mentions(
-            " ".join(text.split()), "seeds only", "cannot tell", "error of the test set"
+            " ".join(text.split()), "seeds only", "cannot tell", "omits the sampling error"
         )
     assert outcome.headline().endswith("cannot tell for gossip.")
 
@@ -467,7 +467,7 @@ def test_a_tuned_study_of_a_task_and_its_report_without_the_data(monkeypatch):
     stored = json.loads((records.folder(final["id"], Path("results")) / "summary.json").read_text())
     for key in (key for metric in tasks.get("line").metrics for key in metric.keys):
         assert final["summary"][key] == final["rows"][key][-1] == pytest.approx(stored[key], 1e-5)
-    assert len(final["on_test_parts"]["own_loss_pooled"]) == 10
+    assert final["on_test_parts"] == {}  # Parts of so few examples would reveal single ones.
     assert [metric["unit"] for metric in final["metrics"]] == ["days", "", ""]
     assert final["chance"]["own_r_worst"] == 0
     assert list(final["clients"]) == ["a", "b", "c", "d"] and final["clients"]["c"]["r"] is None

@@ -141,7 +141,7 @@ def test_a_lead_within_the_spread_is_said_and_the_runner_up_runs(load):
     # 0.9 - 0.07 - 0.005 and 0.9 - 0.005, on the test set. These accuracies imply 100 test images.
     assert rows[0] == [
         *("plain", "lr 0.03", "82.50 ± 0.71", "lr 0.1", "89.50 ± 0.71"),
-        *("+7.00 [−2.67, +16.67]", "±0.00", "cannot tell", "2"),
+        *("+7.00 [−2.67, +16.67] bound", "±0.00", "cannot tell", "2"),
     ]
     lost = close | {jobs[0].identity: close[jobs[0].identity] | {"status": "diverged"}}
     header, rows = tuning.table_of_runners_up(plan, lost)
