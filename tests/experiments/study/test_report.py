@@ -62,7 +62,7 @@ Diverged runs are counted as chance accuracy.
 |---|---|---|---|---|---|---|---|---|---|
 | alpha 0.1 | ccl | plain | 83.01 ± 1.01 | 81.01 ± 1.01 | +2.00 [+2.00, +2.00] bound | higher |  | 3 |  |
 | alpha 0.1 | both | ccl | 81.01 ± 1.01 | 83.01 ± 1.01 | −2.00 [−2.00, −2.00] bound | lower |  | 3 |  |
-| alpha 0.1 | far | plain | 81.01 ± 1.01 | 81.01 ± 1.01 | +0.00 [−0.00, +0.00] \
+| alpha 0.1 | far | plain | 81.01 ± 1.01 | 81.01 ± 1.01 | +0.00 [−0.00, +0.00] bound \
 | no difference seen | about 3 | 3 |  |
 | alpha 1 | ccl | plain | 83.10 ± 1.10 | 81.10 ± 1.10 | +2.00 [+2.00, +2.00] bound | higher |  | 3 |  |
 | alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] bound | lower |  | 3 |  |

@@ -337,14 +337,16 @@ def test_the_table_of_clients_names_its_models(first, model, value, write):
 
 
 def test_the_interval_of_an_error_includes_the_test_set_or_shows_no_effect(write, tmp_path):
-    outcome = outcome_of(write(PLAN), alone=(3.0, 4.0, 5.0), gossip=(1.0, 2.1, 2.9))
+    errors = {"alone": (3.0, 4.0, 5.0), "gossip": (1.0, 2.1, 2.9)}
+    outcome = outcome_of(write(PLAN), **errors)
     runs = outcome.runs((), "gossip").values()
     for record in runs:
         parts = record["on_test_parts"]
         parts[outcome.metric] = np.add(parts[outcome.metric], [3, -3] * 5).tolist()
     # The parts have a standard error of 1, and the hypotenuse of 2.262 and 0.248 is 2.276.
     assert "| −2.00 [−4.28, +0.28] | ±0.25 | no difference seen |" in page(outcome)
-    del record["on_test_parts"]
+    outcome = outcome_of(write(PLAN), **errors)
+    del outcome.runs((), "gossip")[2]["on_test_parts"]
     table_formats.write(outcome, tmp_path)
     for text in (page(outcome), *((tmp_path / x).read_text() for x in ("table.md", "table.tex"))):
         assert_mentions(
