@@ -66,7 +66,7 @@ Diverged runs are counted as chance accuracy.
 | no difference seen | about 3 | 3 |  |
 | alpha 1 | ccl | plain | 83.10 ± 1.10 | 81.10 ± 1.10 | +2.00 [+2.00, +2.00] bound | higher |  | 3 |  |
 | alpha 1 | both | ccl | 81.10 ± 1.10 | 83.10 ± 1.10 | −2.00 [−2.00, −2.00] bound | lower |  | 3 |  |
-| alpha 1 | far | plain | 57.40 ± 41.06 | 81.10 ± 1.10 | −23.70 [−125.67, +78.27] \
+| alpha 1 | far | plain | 57.40 ± 41.06 | 81.10 ± 1.10 | −23.70 [−125.67, +78.27] bound \
 | cannot tell | about 13,000 | 3 | 1, 0 |
 
 Differences are paired by seed. In a mean over grid points, those that share a run count as one. \
