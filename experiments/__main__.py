@@ -17,7 +17,7 @@ _GROUPS = {
         *("paper", "study", "report"),
     ),
     "Train at several sites": ("site_report", "solar", "site_key", "site"),
-    "Check your data and devices": ("manifest", "prepare", "check_device"),
+    "Check your data and devices": ("manifest", "schema", "prepare", "check_device"),
     "For maintainers": launcher.CHECKOUT_ONLY,
 }
 

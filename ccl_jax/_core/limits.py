@@ -23,6 +23,9 @@ DENSE_AGENTS = 10_000
 """The agents of anything that needs a matrix `[agents, agents]`, such as training and eigenvalues."""
 STUDY_RUNS = 100_000
 SHEET_CELLS = 20_000_000
+TABLE_CELLS, TABLE_COLUMNS, CELL_CHARACTERS = 200_000_000, 100_000, 10_000_000
+TABLE_CATEGORIES = 10_000
+"""The categories of one column, or the classes."""
 SETTINGS_BYTES = 10_000_000
 NESTING_LEVELS = 100
 NAME_BYTES = 200

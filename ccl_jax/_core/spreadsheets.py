@@ -4,7 +4,7 @@ import pathlib
 import posixpath
 import unicodedata
 import zipfile
-from collections.abc import Sequence
+from collections.abc import Mapping
 from xml.etree import ElementTree
 
 import python_calamine
@@ -24,6 +24,11 @@ _DAMAGE = (
 )
 _RELATIONSHIP = "{http://schemas.openxmlformats.org/officeDocument/2006/relationships}id"
 
+UNCOMPUTED_ADVICE = (
+    "has formulas whose results are not stored. Open the file in a spreadsheet program, recalculate it "
+    "and save it."
+)
+
 Position = tuple[int, int]
 """The row and column of a cell, counted from 0."""
 
@@ -39,14 +44,14 @@ def read(path: pathlib.Path) -> dict[str, list[list[str]]]:
         if zipfile.is_zipfile(path):
             _sheet_sizes.check_archive(path)
         with python_calamine.CalamineWorkbook.from_path(path) as book:
-            uncomputed = _uncomputed_formulas(path) if path.suffix.lower() == ".xlsx" else {}
+            unread = _unread_by_sheet(path) if path.suffix.lower() == ".xlsx" else {}
             for name in book.sheet_names:
                 sheet = book.get_sheet_by_name(name)
                 if sheet.end is not None and path.suffix.lower() == ".xls":
                     # This format is limited to 17 million cells, and needs several bytes per value.
                     _sheet_sizes.check(sheet.end[0] + 1, sheet.end[1] + 1, path.stat().st_size // 4)
                 if sheet.height:
-                    sheets[name] = _displayed(sheet, uncomputed.get(name, []))
+                    sheets[name] = _displayed(sheet, unread.get(name, {}))
     except _DAMAGE as error:
         raise ValueError(
             f"{path} cannot be read as a spreadsheet ({error}). Save the table as CSV."
@@ -55,15 +60,15 @@ def read(path: pathlib.Path) -> dict[str, list[list[str]]]:
 
 
 def _displayed(
-    sheet: python_calamine.CalamineSheet, uncomputed: Sequence[Position]
+    sheet: python_calamine.CalamineSheet, unread: Mapping[Position, str]
 ) -> list[list[str]]:
     """Returns the cells as a person reads them, for whom a merged cell applies to all its rows."""
     values = sheet.to_python(skip_empty_area=False)
-    width = max([len(values[0]), *(column + 1 for _, column in uncomputed)])
+    width = max([len(values[0]), *(column + 1 for _, column in unread)])
     rows = [[*map(_cell_text, row), *[""] * (width - len(row))] for row in values]
-    for row, column in uncomputed:
+    for (row, column), text in unread.items():
         if row < len(rows):
-            rows[row][column] = UNCOMPUTED
+            rows[row][column] = text
     for (top, left), (bottom, _) in sheet.merged_cell_ranges or []:
         if left < width:
             for cells in rows[top + 1 : bottom + 1]:
@@ -78,8 +83,8 @@ def _cell_text(value: object) -> str:
     return unicodedata.normalize("NFC", str(value)).strip()
 
 
-def _uncomputed_formulas(path: pathlib.Path) -> dict[str, list[Position]]:
-    """Programs write formulas without computing them, and calamine reads these as empty cells."""
+def _unread_by_sheet(path: pathlib.Path) -> dict[str, dict[Position, str]]:
+    """Calamine reads errors as empty cells, and also the formulas that a program has not computed."""
     with zipfile.ZipFile(path) as archive:
         book = ElementTree.fromstring(archive.read("xl/workbook.xml"))
         links = ElementTree.fromstring(archive.read("xl/_rels/workbook.xml.rels"))
@@ -87,23 +92,25 @@ def _uncomputed_formulas(path: pathlib.Path) -> dict[str, list[Position]]:
         # Some programs store 0 for every result, and ask the spreadsheet to compute it on opening.
         is_stale = book.find("{*}calcPr[@fullCalcOnLoad='1']") is not None
         return {
-            sheet.attrib["name"]: _uncomputed_cells(archive.read(file[1:]), is_stale)
+            sheet.attrib["name"]: _unread_cells(archive.read(file[1:]), is_stale)
             for sheet in book.iterfind("{*}sheets/{*}sheet")
             if (file := files.get(sheet.get(_RELATIONSHIP)))
         }
 
 
-def _uncomputed_cells(sheet: bytes, is_stale: bool) -> list[Position]:
-    if b"f>" not in sheet:  # Parsing a large sheet without formulas would waste time.
-        return []
-    results = {
-        cell.attrib["r"]: cell.findtext("{*}v", "")
-        for cell in ElementTree.fromstring(sheet).iterfind(".//{*}c[@r]")
+def _unread_cells(sheet: bytes, is_stale: bool) -> dict[Position, str]:
+    if b"f>" not in sheet and b't="e"' not in sheet:  # Parsing a large sheet would waste time.
+        return {}
+    results, texts = {}, {}
+    for cell in ElementTree.fromstring(sheet).iterfind(".//{*}c[@r]"):
+        if cell.get("t") == "e":
+            texts[cell.attrib["r"]] = cell.findtext("{*}v", "")
         # The type "str" marks a computed text, which may be empty.
-        if cell.find("{*}f") is not None and cell.get("t") != "str"
-    }
+        elif cell.find("{*}f") is not None and cell.get("t") != "str":
+            results[cell.attrib["r"]] = cell.findtext("{*}v", "")
     placeholders = {"", "0"} if is_stale and set(results.values()) == {"0"} else {""}
-    return [_position(name) for name, result in results.items() if result in placeholders]
+    texts |= {name: UNCOMPUTED for name, result in results.items() if result in placeholders}
+    return {_position(name): text for name, text in texts.items()}
 
 
 def _position(reference: str) -> Position:

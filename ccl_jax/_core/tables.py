@@ -1,10 +1,11 @@
 """Reads CSV files and workbooks. The callers decide what the columns mean.
 
-`Table.rows` yields the cells as text. `Table.columns` parses a large table into typed columns.
+`Table.rows` and `Table.records` yield the cells as text. `Table.columns` parses tables of pixels.
 """
 
 import collections
 import csv
+import functools
 import io
 import itertools
 import re
@@ -12,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ccl_jax._core import text
+from ccl_jax._core import limits, text
 
 if TYPE_CHECKING:
     import pyarrow
@@ -50,7 +51,7 @@ class Table(NamedTuple):
 
     def rows(self) -> Iterator[Row]:
         """Yields the rows that are not empty, without the spaces around their cells."""
-        for line, (cells, _) in enumerate(self._records(), 1):
+        for line, (cells, _) in enumerate(self.records(), 1):
             if any(cells := [cell.strip() for cell in cells]):
                 yield Row(line, cells)
 
@@ -68,7 +69,7 @@ class Table(NamedTuple):
         """
         import pyarrow.csv  # It starts threads.
 
-        ends = [0, *(end for _, end in itertools.islice(self._records(), first_line - 1))]
+        ends = [0, *(end for _, end in itertools.islice(self.records(), first_line - 1))]
         start = ends[-1]
         head = self.content[start : start + HEAD_CHARACTERS]
         # Spreadsheets separate cells by semicolons in the languages that have a decimal comma.
@@ -93,27 +94,39 @@ class Table(NamedTuple):
                 f"{self.path} cannot be read as CSV ({error}). Correct the file."
             ) from error
 
-    def _records(self) -> Iterator[tuple[list[str], int]]:
+    def records(self) -> Iterator[tuple[list[str], int]]:
         """Yields the cells of every row, and the position in the text at which the row ends."""
+        csv.field_size_limit(max(csv.field_size_limit(), limits.CELL_CHARACTERS))
+        reader = functools.partial(csv.reader, delimiter=self.separator, skipinitialspace=True)
         start = end = 0
+        of_row: list[str] = []
 
         def lines() -> Iterator[str]:
             nonlocal end
             for line in re.finditer(r".*\n|.+", self.content):
                 end = line.end()
+                of_row.append(line[0])
                 yield line[0]
-            if start < end:  # The reader asks for more only if it is inside a quoted cell.
+            if of_row:  # The reader asks for more only if it is inside a quoted cell.
                 raise csv.Error
 
         try:
-            for cells in csv.reader(lines(), delimiter=self.separator, skipinitialspace=True):
+            for cells in reader(lines()):
+                if len(of_row) > 1:  # A stray quotation mark must not swallow the following rows.
+                    list(reader(of_row, strict=True))
                 yield cells, end
                 start = end
+                of_row.clear()
         except csv.Error:
             row = self.content[start : start + 200].partition("\n")[0]
+            if end - start > limits.CELL_CHARACTERS:
+                raise ValueError(
+                    f"{self.path} has a cell of more than {limits.CELL_CHARACTERS:,} characters in the "
+                    f"row {row}. Shorten it, or close its quotation mark."
+                ) from None
             raise ValueError(
                 f"{self.path} has an unclosed quotation mark in the row {row}. Add the closing "
-                "quotation mark."
+                "quotation mark. If the mark belongs to the text, double it, and quote the whole cell."
             ) from None
 
 
@@ -140,14 +153,16 @@ def is_workbook(name: str) -> bool:
     return name.lower().endswith(WORKBOOKS)
 
 
-def read(path: Path) -> list[Table]:
+def read(path: Path, encoding: str | None = None) -> list[Table]:
     """Returns the table of a CSV file, gzipped or not, or those of a workbook's filled sheets.
+
+    `text.decode` describes the `encoding`.
 
     Raises:
       ValueError: If the file cannot be read, or a sheet is too large.
     """
     if not is_workbook(path.name):
-        return [from_text(path, *text.read(path))]
+        return [from_text(path, *text.read(path, encoding))]
     from ccl_jax._core import spreadsheets  # Importing ccl_jax should not load its binary library.
 
     tables = []

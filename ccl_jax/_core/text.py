@@ -1,5 +1,6 @@
 """Decodes text files as editors, Windows and spreadsheets save them."""
 
+import codecs
 import gzip
 import unicodedata
 import zlib
@@ -37,27 +38,38 @@ class Text(NamedTuple):
     code_page: str = ""
 
 
-def decode(content: bytes) -> Text:
-    """Decodes the bytes of a file. Raises UnicodeError, which does not name it, if they are no text."""
-    encoding: str | None = "utf-8-sig"
+def decode(content: bytes, declared: str | None = None) -> Text:
+    """Decodes the bytes of a file that is Unicode, or else in the `declared` or a guessed encoding.
+
+    Raises:
+      UnicodeError: If they are no such text. The message does not name the file.
+    """
+    code_page = ""
     try:
         decoded = content.decode("utf-8-sig")
     except UnicodeDecodeError:
-        import chardet  # It takes 0.2 seconds to import.
-
-        found = chardet.detect(content, max_bytes=len(content), include_encodings=_ENCODINGS)
-        if (encoding := found["encoding"]) is None:
-            raise UnicodeError("it is not a text file") from None
-        decoded = content.decode(encoding, errors="replace")
-    code_page = "" if str(encoding).lower().startswith("utf") else str(encoding)
+        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and declared:
+            declared = "utf-16"
+        encoding = declared or _guess(content)
+        decoded = content.decode(encoding, errors="strict" if declared else "replace")
+        code_page = "" if declared or encoding.lower().startswith("utf") else encoding
     # Excel's "CSV (Macintosh)" ends lines with a carriage return alone.
     return Text(decoded.replace("\r\n", "\n").replace("\r", "\n"), code_page)
 
 
-def read(path: Path) -> Text:
+def _guess(content: bytes) -> str:
+    import chardet  # It takes 0.2 seconds to import.
+
+    found = chardet.detect(content, max_bytes=len(content), include_encodings=_ENCODINGS)
+    if found["encoding"] is None:
+        raise UnicodeError("it is not a text file")
+    return found["encoding"]
+
+
+def read(path: Path, encoding: str | None = None) -> Text:
     """Reads a data file, gzipped or not, and composes the accents that macOS writes separately."""
     try:
-        content, code_page = decode(read_bytes(path))
+        content, code_page = decode(read_bytes(path), encoding)
     except UnicodeError as error:
         raise ValueError(f"{path} cannot be read, because {error}. Save it as UTF-8.") from None
     return Text(unicodedata.normalize("NFC", content), code_page)

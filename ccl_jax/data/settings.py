@@ -158,8 +158,8 @@ class DataSettings:
     )
     schema: str | None = setting(
         None,
-        "with --task=tabular, a TOML file with the public bounds or categories of each column, which "
-        "--dp_epsilon requires (docs/tables.md); default: compute the preprocessing from the rows",
+        "with --task=tabular, a TOML file that declares the columns, which real sites and "
+        "--dp_epsilon require (docs/tables.md); default: draft one from the rows",
         may_differ=True,
     )
     text_column: str | None = setting(None, "with --task=text, the name of the column of texts")

@@ -235,7 +235,8 @@ class Config(
         if self.dp_epsilon is not None and self.task == tabular.NAME and self.schema is None:
             raise ValueError(
                 "--dp_epsilon needs public bounds and categories for a table, because those of its rows "
-                f"would reveal them. Pass --schema=FILE. {tabular.preprocessing.SCHEMA_EXAMPLE}"
+                f"would reveal them. Pass --schema=FILE. {tabular.schema.EXAMPLE}\n\nTake the bounds "
+                "and categories from general knowledge, not from the rows."
             )
         for name, value in _without_images().items():
             if name not in taken and getattr(self, name) != value:
@@ -362,7 +363,8 @@ def _task_defaults(given: dict[str, Any]) -> dict[str, Any]:
     if task.method and given.get("lambda_m") and given.get("algorithm") is None:
         # Exact averages keep all models equal, so the model-variant loss would be 0.
         defaults |= {"algorithm": "adam", "hparam": ()}
-    return defaults | ({"epochs": tabular.EPOCHS_WITH_SCHEMA} if given.get("schema") else {})
+    is_private_table = given["task"] == tabular.NAME and given.get("dp_epsilon") is not None
+    return defaults | ({"epochs": tabular.PRIVATE_EPOCHS} if is_private_table else {})
 
 
 # The argument of `train` that accepts an object in place of a setting.

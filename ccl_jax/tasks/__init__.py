@@ -18,7 +18,13 @@ from ccl_jax.tasks._definition import Task, TaskData, get, names, register
 from ccl_jax.tasks import _columns as columns
 from ccl_jax.tasks import _profile as profile
 from ccl_jax.tasks._dataset import TaskDataset
-from ccl_jax.tasks._definition import REGISTRY, SETTINGS, TEXT_SETTINGS, optional_parameters
+from ccl_jax.tasks._definition import (
+    REGISTRY,
+    SETTINGS,
+    TEXT_SETTINGS,
+    ProvisionalEpochs,
+    optional_parameters,
+)
 from ccl_jax.tasks._reading import Site, load
 
 __all__ = ["Task", "TaskData", "get", "names", "register"]

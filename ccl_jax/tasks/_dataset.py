@@ -48,8 +48,8 @@ class TaskDataset:
       is_one_site: Whether these are the examples of one real site.
       preprocessing: The JSON value for `Task.for_data`; None if the task declares no preprocessing.
       regression: See `PreparedData`; None for other tasks.
-      report: See `PreparedData`.
-      has_schema: See `PreparedData`.
+      draft: See `PreparedData`.
+      is_public: See `PreparedData`.
       group: See `PreparedData`.
       model: The arguments of `Task.for_model`, which a run sets.
       separates: See `Site`.
@@ -69,8 +69,8 @@ class TaskDataset:
     is_one_site: bool = False
     preprocessing: Mapping[str, Any] | None = None
     regression: bool | None = None
-    report: Mapping[str, Any] | None = None
-    has_schema: bool = False
+    draft: str | None = None
+    is_public: bool = False
     group: str | None = None
     model: tuple[str, str] = ("", "")
     separates: bool = True
@@ -196,6 +196,18 @@ def checked(name: str, data: TaskData, is_classifier: bool, first_client: int = 
             names=named.astype(str),
             groups_identify=not is_table,  # The contents of a table include its identifiers.
         )
+    if data.test_groups is not None:
+        if data.test is None or data.train_groups is None:
+            raise ValueError("test_groups requires test and train_groups. Pass both, or remove it.")
+        tested = _as_clients("test_groups", data.test_groups, read["test"].size, "group").astype(
+            str
+        )
+        numbers = dict(zip(named.astype(str).tolist(), groups.tolist(), strict=True))
+        of_test = [numbers.setdefault(name, len(numbers)) for name in tested.tolist()]
+        if not is_on_training:
+            read["test"] = dataclasses.replace(
+                read["test"], groups=np.array(of_test), names=tested, groups_identify=not is_table
+            )
 
     return TaskDataset(
         name,

@@ -37,7 +37,7 @@ class TaskData(_FourFields):
 
     Arrays of 64 bits are converted to float32 and int32. Before training, the run checks that no
     value is missing or infinite, and that the untrained model has a finite loss on the examples.
-    The last four attributes are passed by keyword, and are not entries of the tuple.
+    The last five attributes are passed by keyword, and are not entries of the tuple.
 
     Attributes:
       train: `(inputs, targets)` or `(inputs, targets, weights)` with leaves `[examples, ...]`, or a
@@ -52,6 +52,8 @@ class TaskData(_FourFields):
       validation_clients: The client of each validation example.
       train_groups: `[examples]` integers or strings, such as the patient of each training example. A
         group is held out as a whole or not at all, and differential privacy protects it as a whole.
+      test_groups: The same for `test`. Intervals then count groups instead of examples, and a run does
+        not train on a group that it tests on.
       preprocessing: The keyword arguments of the task's `preprocess`, as a dictionary of numbers and
         arrays. A run stores them, and its exports include them.
 
@@ -64,6 +66,7 @@ class TaskData(_FourFields):
     validation: Any = None
     validation_clients: Any = None
     train_groups: Any = None
+    test_groups: Any = None
     preprocessing: Any = None
 
     def __new__(
@@ -76,11 +79,13 @@ class TaskData(_FourFields):
         validation: Any = None,
         validation_clients: Any = None,
         train_groups: Any = None,
+        test_groups: Any = None,
         preprocessing: Mapping[str, Any] | None = None,
     ) -> Self:
         data = super().__new__(cls, train, test, train_clients, test_clients)
         data.validation, data.validation_clients = validation, validation_clients
-        data.train_groups, data.preprocessing = train_groups, preprocessing
+        data.train_groups, data.test_groups = train_groups, test_groups
+        data.preprocessing = preprocessing
         return data
 
     def _replace(self, **changes: Any) -> Self:
@@ -94,17 +99,17 @@ class PreparedData(TaskData):
       preprocessing: The JSON value that `Task.for_data` needs. A run stores it in task.json.
       regression: The value of the setting of this name that suits the labels.
       notes: Remarks for the user.
-      report: In a check, the description of the columns with which this site would begin the run.
-      has_schema: Whether the preprocessing is public, because it depends on no example.
-      group: With a schema, the rows that form a group, in words; None if each row is a group.
+      draft: The schema that the task has drafted, in TOML. A run stores it.
+      is_public: Whether the preprocessing is public, because it depends on no example.
+      group: If it is public, the rows that form a group, in words; None if each row is a group.
       contents: The result of `copies.find` for `train` and any `test`, judged by the rows of the table.
     """
 
     preprocessing: Mapping[str, Any]
     regression: bool | None = None
     notes: tuple[str, ...]
-    report: Mapping[str, Any] | None = None
-    has_schema: bool = False
+    draft: str | None = None
+    is_public: bool = False
     group: str | None = None
     contents: Sequence[np.ndarray] = ()
 
@@ -114,6 +119,10 @@ class Length(NamedTuple):
 
     epochs: int
     steps: int
+
+
+class ProvisionalEpochs(int):
+    """A default number of epochs, which `train` replaces by the task's `Length` for its data."""
 
 
 ReadFn = Callable[..., TaskData]

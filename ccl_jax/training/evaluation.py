@@ -149,7 +149,10 @@ class Evaluation:
     def pseudo_values(
         self, results: Results, prefix: str = "own", is_coarse: bool = False
     ) -> dict[str, list[float]]:
-        """Returns the jackknife of the keys on own data, and for the prefix "own" also on all data."""
+        """Returns the jackknife of the keys on own data, and for the prefix "own" also on all data.
+
+        With `is_coarse`, it has few parts, and omits the consensus model's keys by client.
+        """
         test = self._test
         ranks = jackknife.ranks(test.size, test.groups, test.clients)
         count = jackknife.count_parts(ranks.max() + 1, results.are_sums and not is_coarse)
@@ -187,14 +190,22 @@ class Evaluation:
         if test.clients is None:
             return jackknife.of_keys(without_part)
         cells = test.clients * count + part_of
-        if prefix == "own":
+        if prefix == "own" and not is_coarse:
             by_client("consensus", results.of_consensus(cells), self._by_client)
         if self._own:
             rows = results.of_owners(self._owners, cells)
             by_client(prefix, rows, self._own)
             for part, rest in without_each(rows, np.flatnonzero(self._owners != CONSENSUS)).items():
                 without_part[part] |= self._pooled(prefix, rest)
-        return jackknife.of_keys(without_part)
+        # The worst value is that of one client, so its parts must be large enough at every client.
+        fewest = min(len(np.unique(ranks[x])) for x in self._by_client.values())
+        parts = min(count, jackknife.count_parts(fewest))
+        found = jackknife.of_keys(without_part)
+        for key in [key for key in found if key.endswith("_worst")]:
+            values = found.pop(key)
+            if fewest >= jackknife.SMALLEST_PART * parts:
+                found[key] = jackknife.merged(values, parts).tolist()
+        return found
 
     def by_example(self, results: Results) -> dict[str, np.ndarray]:
         """Returns each example's value and weight in the metrics that are means over examples."""

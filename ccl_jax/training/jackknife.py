@@ -50,4 +50,9 @@ def of_keys(without_part: Sequence[Mapping[str, float]]) -> dict[str, list[float
 def aligned(pseudo_values: Sequence[Sequence[float] | np.ndarray]) -> np.ndarray:
     """Stacks lists of pseudo-values, after merging the parts of those that have more than others."""
     parts = min(map(len, pseudo_values))
-    return np.stack([np.reshape(x, (-1, parts)).mean(axis=0) for x in pseudo_values])
+    return np.stack([merged(x, parts) for x in pseudo_values])
+
+
+def merged(pseudo_values: Sequence[float] | np.ndarray, parts: int) -> np.ndarray:
+    """Returns the pseudo-values of fewer parts."""
+    return np.reshape(pseudo_values, (-1, parts)).mean(axis=0)

@@ -4,6 +4,7 @@ jax2onnx converts the model. If its inputs have named columns, a few nodes in fr
 input for each column, and look up the categories of the task "tabular".
 """
 
+import itertools
 import json
 import re
 from collections.abc import Callable
@@ -20,6 +21,8 @@ from onnx import helper
 import ccl_jax
 from ccl_jax.runs.loaded_run import LoadedRun
 from ccl_jax.tasks.tabular import Preprocessing, cells, encoding, files
+from ccl_jax.tasks.tabular.preprocessing import Categorical
+from ccl_jax.tasks.tabular.schema import key
 from experiments._support import onnx_export, task_models
 
 Arrays = dict[str, np.ndarray]
@@ -43,12 +46,16 @@ def write(path: Path, run: LoadedRun, variables: dict[str, Any]) -> None:
         inputs = jax.tree.unflatten(form, arrays)
         if run.table is not None and run.table.numeric:
             missing = jnp.isnan(inputs["numbers"])
+            for codes in _codes_for_missing(run.table):
+                missing |= inputs["numbers"] == codes[None]
             inputs |= {"missing": missing, "numbers": jnp.where(missing, 0, inputs["numbers"])}
         return list(_outputs(run, run.apply(variables, inputs), len(arrays[0])).values())
 
     with jax.enable_x64(False):
         with jax.default_matmul_precision("highest"):
             expected = _outputs(run, run.apply(variables, inputs), _ROWS)
+        # A column may have the name of an output.
+        expected = {name + "_" * (name in feeds): x for name, x in expected.items()}
         numbered = {f"input{k}": x for k, x in enumerate(arrays)}
         proto = onnx_export.convert(forward, numbered, list(expected), run.task.name)
     proto = _with_named_inputs(proto, run, feeds, list(task_models.by_name(given, "inputs")))
@@ -71,6 +78,14 @@ def example(run: LoadedRun, path: Path) -> str:
     lines += ["}", f"session = onnxruntime.InferenceSession({str(path.absolute())!r})"]
     lines += ["print([x.name for x in session.get_outputs()], session.run(None, inputs))"]
     return "\n".join(lines)
+
+
+def _codes_for_missing(table: Preprocessing) -> np.ndarray:
+    """Returns `[codes, numeric]`, the numbers that stand for a missing value, padded with NaN."""
+    schema = table.schema
+    words = [sorted(schema.words_for_missing(schema.columns[key(x.name)])) for x in table.numeric]
+    codes = [[x for x in cells.numbers(pa.chunked_array([y])) if not np.isnan(x)] for y in words]
+    return np.array(list(itertools.zip_longest(*codes, fillvalue=np.nan)), np.float32)
 
 
 def _outputs(run: LoadedRun, outputs: Any, rows: int) -> dict[str, jax.Array]:
@@ -108,14 +123,14 @@ def _table_examples(table: Preprocessing) -> tuple[Arrays, Any]:
         values[rng.integers(_ROWS, size=4)] = np.nan
         feeds[numeric.name] = values.astype(np.float32)
     for column in table.categorical:
-        known = [x for x in column.categories if x]
+        known = [x for spellings in table.spellings(column) for x in spellings if x]
         spellings = [*known, *(f" {x.upper()} " for x in known if x.isascii()), "", "NA", "unseen"]
         feeds[column.name] = np.array(
             [known[0], *rng.choice(spellings, _ROWS - 1).tolist()], object
         )
-    columns = {name: cells.clean(pa.chunked_array([x]), False) for name, x in feeds.items()}
+    columns = {name: pa.chunked_array([x]) for name, x in feeds.items()}
     rows = files.Rows(columns, (files.Source(Path("the examples")),), np.zeros((_ROWS, 2), int))
-    return feeds, encoding.inputs(rows, table)
+    return feeds, encoding.inputs(encoding.declared(rows, table.schema, (), False), table)
 
 
 def _with_named_inputs(proto: Any, run: LoadedRun, feeds: Arrays, arrays: list[str]) -> Any:
@@ -134,7 +149,7 @@ def _with_named_inputs(proto: Any, run: LoadedRun, feeds: Arrays, arrays: list[s
     else:
         columns = {
             "numbers": [x.name for x in run.table.numeric],
-            "categories": [_index(node, x.name, x.categories) for x in run.table.categorical],
+            "categories": [_index(node, run.table, x) for x in run.table.categorical],
         }
     for name, internal in zip(arrays, graph.input, strict=True):
         parts = columns[name]
@@ -151,22 +166,28 @@ def _with_named_inputs(proto: Any, run: LoadedRun, feeds: Arrays, arrays: list[s
     return proto
 
 
-def _index(node: Callable[..., str], column: str, categories: tuple[str, ...]) -> str:
-    """Adds the nodes for `cells.indices`, and returns their output."""
-    constant = lambda k: node("Constant", value=onnx.numpy_helper.from_array(np.int32(k)))
+def _index(node: Callable[..., str], table: Preprocessing, column: Categorical) -> str:
+    """Adds the nodes for `cells.indices`, and returns their output. Later matches take precedence."""
+
+    def constant(position: int) -> str:
+        return node("Constant", value=onnx.numpy_helper.from_array(np.array(position, np.int32)))
+
+    exact, similar = cells.positions(table.spellings(column))
+    missing = table.schema.words_for_missing(table.schema.columns[key(column.name)])
+    patterns = [(f"(?i:{_spellings(x)})", k) for x, k in similar.items() if x and k >= 0]
+    patterns += [(re.escape(x), k) for x, k in exact.items() if similar[key(x)] < 0]
+    if "" in exact:
+        patterns.append((f"(?i:{'|'.join(map(_spellings, sorted(missing)))})", exact[""]))
     index = constant(-1)
-    for position, category in enumerate(categories):
-        pattern = f"(?i){_SPACE}*(?:{_spellings(category)}){_SPACE}*"
-        matches = node("RegexFullMatch", column, pattern=pattern)
+    for pattern, position in patterns:
+        matches = node("RegexFullMatch", column.name, pattern=f"{_SPACE}*{pattern}{_SPACE}*")
         index = node("Where", matches, constant(position), index)
     return index
 
 
-def _spellings(key: str) -> str:
-    """Returns a regular expression for the cells that have this `cells.key`."""
-    if not key:
-        return "|".join(map(re.escape, cells.MISSING))
-    if re.fullmatch(r"-?\d+(\.\d+)?", key):
-        return key.replace(".", "[.,]") if "." in key else rf"{key}(?:\.0*|,0+)?"
-    pattern = re.escape(key).replace(r"\ ", f"{_SPACE}+")
+def _spellings(text: str) -> str:
+    """Returns a regular expression for the cells that have this `key`."""
+    if re.fullmatch(r"-?\d+(\.\d+)?", text):
+        return text.replace(".", "[.,]") + "0*" if "." in text else rf"{text}(?:[.,]0*)?"
+    pattern = re.escape(text).replace(r"\ ", f"{_SPACE}+")
     return re.sub("|".join(_FOLDED), lambda x: f"(?:{x[0]}|{_FOLDED[x[0]]})", pattern)

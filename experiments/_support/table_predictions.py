@@ -24,7 +24,10 @@ def predict(
     run: LoadedRun, path: Path, agent: int | None, output: Path | None, check_scale: bool
 ) -> None:
     """Writes the prediction for each row. Prints the scores if the table has labels."""
-    label, rows = run.label, new_rows.read(path, run.column_names)
+    label, schema = run.label, run.schema
+    patient = (run.config.group_column or schema.patient or "").removeprefix("site/")
+    identifiers = [patient, run.table and run.table.identifier]
+    rows = new_rows.read(path, run.column_names, schema, identifiers)
     outputs, notes = run.table_outputs(run, rows, agent, check_scale)
     is_labelled = np.zeros(len(rows), bool)
     if label and rows.find(label.name):
@@ -42,7 +45,7 @@ def predict(
                 f"{path} is in the run's --data_dir. Any training rows make these scores too good."
             )
     if output is not None or not is_labelled.any():
-        columns = new_rows.identifiers(rows, run.table.identifier if run.table else None)
+        columns = new_rows.identifiers(rows, schema, *identifiers)
         columns["prediction" if label else "loss"] = outputs
         if label and label.classes:
             columns["prediction"] = pa.array(label.classes).take(outputs.argmax(axis=1))
@@ -57,8 +60,8 @@ def _report(run: LoadedRun, rows: Rows, outputs: np.ndarray, agent: int | None, 
     """The intervals come from a jackknife that leaves out whole groups."""
     label = run.label
     assert label is not None
-    targets = encoding.targets(rows, label)
-    groups = new_rows.groups(rows, run.config.group_column)
+    targets = encoding.targets(rows, run.schema.label)
+    groups = new_rows.groups(rows, run.schema, run.config.group_column)
     count = int(groups.max()) + 1
     parts = min(count, int(np.clip(2e6 // len(rows), 20, 200)))
     part_of = generator(Stream.TAKE, 0, 3).permutation(count)[groups] % parts

@@ -105,7 +105,7 @@ def differences_caption(outcome: Outcome, metric: str) -> str:
         "with its 95% confidence interval."
     )
     notes = [outcome.explain_intervals([metric]), quantity.direction, outcome.omissions()]
-    notes.append(_diverged_note(outcome, metric))
+    notes.append(diverged_note(outcome, metric))
     return " ".join(filter(None, [subject, *notes]))
 
 
@@ -178,7 +178,8 @@ def sample_note(outcome: Outcome) -> str:
     )
 
 
-def _diverged_note(outcome: Outcome, metric: str) -> str:
+def diverged_note(outcome: Outcome, metric: str) -> str:
+    """Returns how diverged runs count, if there are any."""
     diverged = scores.count_diverged(outcome.records)
     return f"Diverged runs are {outcome.study.quantity(metric).treatment}." if diverged else ""
 
@@ -196,7 +197,7 @@ def _caption(outcome: Outcome, metric: str, seeds: Sequence[int]) -> str:
         sentences = [f"{subject}, for one seed ({listed})."]
     else:
         sentences = [f"{subject}: mean ± standard deviation over {len(seeds)} seeds ({listed})."]
-    sentences += filter(None, [quantity.direction, _diverged_note(outcome, metric)])
+    sentences += filter(None, [quantity.direction, diverged_note(outcome, metric)])
     sentences += filter(None, [edge_note(outcome)])
     if metric.startswith("local_"):
         sentences += filter(None, [sample_note(outcome)])

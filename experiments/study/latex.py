@@ -12,7 +12,7 @@ from experiments.study.plan import Cell
 # The capacity of a page of the class `article` in \footnotesize, with room for a caption.
 _CHARACTERS_PER_LINE = 78
 _LINES_PER_PAGE = 44
-_GRID_POINT_CHARACTERS = 22
+_GRID_POINT_CHARACTERS, _LABEL_CHARACTERS = 22, 44
 
 # Pairs of a character and the name of its macro in math mode.
 _SYMBOLS = """
@@ -59,8 +59,9 @@ def tables(outcome: Outcome) -> str:
         parts.extend(_floats(tabulars, f"{study.title.rstrip('.')}. {caption}", f"tab:{label}"))
 
     if study.ranking:
-        caption = " ".join([ranking.CAPTION, outcome.deciding.direction, grid.edge_note(outcome)])
-        add("ranking", caption.strip(), _ranking_tabulars(outcome))
+        notes = grid.diverged_note(outcome, outcome.deciding.key), grid.edge_note(outcome)
+        caption = " ".join(filter(None, [ranking.CAPTION, outcome.deciding.direction, *notes]))
+        add("ranking", caption, _ranking_tabulars(outcome))
     for metric in outcome.metrics:
         means = grid.of(outcome, metric)
         add(metric, means.caption, _grid_tabulars(means.table(), means.columns))
@@ -112,6 +113,8 @@ def _ranking_tabulars(outcome: Outcome) -> list[str]:
         rows = []
         for method in ranking.ranked(outcome, cell):
             value = quantity.show_spread(outcome.spread(cell, method, quantity.key))
+            if diverged := outcome.diverged(cell, method):
+                value += f" ({diverged} diverged)"
             row = {"method": method, quantity.short_heading: value}
             rows.append(row | ranking.cost_columns(outcome, cell, method))
         header, entries = as_table(rows)
@@ -120,7 +123,7 @@ def _ranking_tabulars(outcome: Outcome) -> list[str]:
         headings = [symbols.wrap(capital(heading), 12) for heading in header]
         top = [title] if cell else []
         top += map(_line, itertools.zip_longest(*headings, fillvalue=""))
-        body = list(map(_line, entries))
+        body = list(map(_labelled_line, entries))
         for page in grid.blocks(len(body), _LINES_PER_PAGE - 8):
             tabulars.append(_tabular(len(header) - 1, top, body[page]))
     return tabulars
@@ -130,7 +133,7 @@ def _grid_tabulars(table: Table, cells: Sequence[Cell]) -> list[str]:
     """Formats a row per method and a column per grid point, in blocks that fit the line width."""
     header, rows = table
     columns = [cell or (header[1],) for cell in cells]
-    label_width = max(len(row[0]) for row in rows)
+    label_width = min(max(len(row[0]) for row in rows), _LABEL_CHARACTERS)
     widths = [
         2 + max(map(len, [*labels, *(row[index] for row in rows)]))
         for index, labels in enumerate(columns, 1)
@@ -141,7 +144,7 @@ def _grid_tabulars(table: Table, cells: Sequence[Cell]) -> list[str]:
             break
     tabulars = []
     for block in blocks:
-        body = [_line([row[0], *row[1:][block]]) for row in rows]
+        body = [_labelled_line([row[0], *row[1:][block]]) for row in rows]
         for page in grid.blocks(len(body), _LINES_PER_PAGE):
             tabulars.append(_tabular(len(columns[block]), _grid_header(columns[block]), body[page]))
     return tabulars
@@ -166,10 +169,10 @@ def _difference_tabulars(table: Table) -> list[str]:
     top = [_line(line) for line in zip(*headings, strict=True)]
     pages: list[list[str]] = [[]]
     for (method, baseline), group in itertools.groupby(rows, key=lambda row: row[:2]):
-        title = escape(f"{method} minus {baseline}")
-        subheading = (
-            rf"\multicolumn{{{len(headings)}}}{{@{{}}l}}{{\rule{{0pt}}{{3ex}}\emph{{{title}}}}} \\"
-        )
+        titles = symbols.wrap(f"{method} minus {baseline}", _CHARACTERS_PER_LINE - 8)
+        texts = [rf"\emph{{{escape(title)}}}" for title in titles]
+        texts[0] = rf"\rule{{0pt}}{{3ex}}{texts[0]}"
+        subheading = [rf"\multicolumn{{{len(headings)}}}{{@{{}}l}}{{{text}}} \\" for text in texts]
         lines = []
         for _, _, first, *others in group:
             wrapped = (
@@ -181,12 +184,18 @@ def _difference_tabulars(table: Table) -> list[str]:
             # The space above subheadings takes up to a fifth of the page.
             if len(pages[-1]) + len(lines[block]) > 0.8 * _LINES_PER_PAGE:
                 pages.append([])
-            pages[-1] += [subheading, *lines[block]]
+            pages[-1] += [*subheading, *lines[block]]
     return [_tabular(len(headings) - 1, top, body) for body in pages]
 
 
 def _line(entries: Sequence[str]) -> str:
     return " & ".join(map(escape, entries)) + r" \\"
+
+
+def _labelled_line(entries: Sequence[str]) -> str:
+    """Like `_line`, but continues a long first entry on further lines."""
+    first, *rest = symbols.wrap(entries[0], _LABEL_CHARACTERS) or [""]
+    return "\n".join([_line([first, *entries[1:]]), *(rf"\quad {_line([x])}" for x in rest)])
 
 
 def _tabular(value_columns: int, header: Sequence[str], body: Sequence[str]) -> str:

@@ -1,5 +1,6 @@
 """`predict` with a run of the task "tabular"."""
 
+import io
 import re
 
 import numpy as np
@@ -52,8 +53,8 @@ def test_every_format_gives_the_same_predictions(run, command, tmp_path):
 def test_a_data_frame_must_have_rows_and_distinct_columns(run):
     new = patients(5)
     for table, message in (
-        (new[:0], "is empty"),
-        (new.assign(Age=1), "two columns named age"),
+        (new[:0], "has no rows"),
+        (new.assign(Age=1), "two columns named Age"),
         (new.to_dict("list"), "Pass a DataFrame"),
     ):
         with pytest.raises(ValueError, match=message):
@@ -92,6 +93,22 @@ def test_labelled_rows_are_scored_with_intervals_by_patient(run, command, tmp_pa
     assert "too good" in capsys.readouterr().err
 
 
+def test_identifiers_keep_their_spelling(run, command):
+    names = ["1.10", "1.1", "2.50", "1,5", "007"]
+    printed = command(run, patients(5).drop(columns="ill").assign(patient_id=names)).out
+    assert pd.read_csv(io.StringIO(printed), dtype=str)["patient_id"].tolist() == names
+
+
+def test_a_guessed_encoding_must_give_known_categories(run, tmp_path):
+    new = patients(60, 1)
+    plain = new[new.ward != "Große Halle"].assign(town="Genève")
+    plain.to_csv(tmp_path / "new.csv", index=False, encoding="cp1252")
+    np.testing.assert_array_equal(run.predict(tmp_path / "new.csv"), run.predict(plain))
+    new.to_csv(tmp_path / "new.csv", index=False, encoding="mac_roman")
+    with pytest.raises(ValueError, match="not UTF-8"):
+        run.predict(tmp_path / "new.csv", check_scale=False)
+
+
 def test_a_number_is_predicted_in_its_own_unit(command, tmp_path):
     new = patients(100, 1)
     printed = command(train(tmp_path, "age"), new, f"--output={tmp_path}/out.csv").out
@@ -104,12 +121,18 @@ def test_a_number_is_predicted_in_its_own_unit(command, tmp_path):
 @pytest.mark.parametrize(
     ("column", "values", "code", "message"),
     [
-        ("ward", "icu", 0, "'icu' in row 2 of .*new.csv. These count as \"other\""),
+        ("ward", "icu", 2, "20 of 20 values other than .*'icu', starting with row 2 .* spelling"),
+        ("ward", ["icu", "große  halle", "a+b (x)"] + ["2.0"] * 17, 0, '1 of 20 .* as "other"'),
         ("age", [None] + [50] * 19, 0, "age has no value in 1 of 20 rows"),
-        ("age", 8, 0, r"\A\Z"),
+        ("age", 25, 0, r"\A\Z"),
         ("chol", [2000] + [200] * 19, 0, r"\A\Z"),
-        ("chol", 5.2, 2, "chol has a value far from .* in row 2 of .*new.csv"),
-        ("age", 20_000, 2, "check its unit"),
+        (
+            "chol",
+            5.2,
+            2,
+            "chol has 20 of 20 values outside .*'5.2', starting with row 2 of .*new.csv",
+        ),
+        ("age", 20_000, 2, "another unit"),
         ("age", "old", 2, "age has 'old' in row 2 of .*new.csv"),
         ("ill", "maybe", 2, "ill has 'maybe' in row 2 of .*new.csv"),
         ("age", None, 2, "new.csv has no column age"),

@@ -24,6 +24,7 @@ from ccl_jax.sites.driver.step.secure_sums import total_of_all_sites
 from ccl_jax.tasks import heart
 from tests.sites.test_heart_example import write_hospitals
 from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
+from tests.tasks.test_private_tables import SCHEMA
 from tests.tasks.test_tabular import hospitals
 
 pytestmark = pytest.mark.usefixtures("promotion_in_threads", "quick_redial", "one_device")
@@ -192,7 +193,8 @@ def prepare_command(folder, kind):
         flags, places = ["--task=heart", "--noalone"], [data] * len(names)
     elif kind == "table":
         hospitals(data)
-        flags = ["--task=tabular", "--label_column=ill"]
+        (folder / "schema.toml").write_text(SCHEMA)
+        flags = ["--task=tabular", "--label_column=ill", f"--schema={folder}/schema.toml"]
     elif kind == "task":
         ccl_jax.tasks.register("rows", model=nn.Dense(2))(read_rows)
         flags = ["--task=rows", "--noalone"]

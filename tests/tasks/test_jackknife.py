@@ -56,3 +56,30 @@ def test_no_part_has_few_examples_and_a_private_run_keeps_less(
     of_consensus = (key for key in stored if key.startswith("consensus_"))
     assert {key.removeprefix("consensus_"): len(stored[key]) for key in of_consensus} == parts
     assert (tmp_path / "run/test_examples.npz").exists() == (not settings)
+
+
+@pytest.mark.parametrize(("small", "parts"), [(40, None), (60, 10), (250, 50)])
+def test_the_worst_client_has_no_part_with_few_examples(small, parts, registries):
+    x = np.random.default_rng(0).normal(size=(300 + small, 2))
+    clients = np.repeat([0, 1], [300, small])
+    data = ccl_jax.tasks.TaskData((x, x[:, 0] > 0), (x + 0.1, x[:, 0] > 0), clients, clients)
+    ccl_jax.tasks.register("signs", model=nn.Dense(2))(lambda data_dir: data)
+    config = ccl_jax.Config(task="signs", agents=2, epochs=1, devices=1, quiet=True)
+    stored = ccl_jax.train(config, save=False)[jackknife.KEY]
+    assert len(stored["own_loss_mean"]) == 50
+    assert {len(x) for key, x in stored.items() if key.endswith("_worst")} == {parts} - {None}
+
+
+def test_test_groups_stay_whole_and_are_not_trained_on(registries):
+    x, groups = np.random.default_rng(0).normal(size=(900, 2)), np.arange(900) // 6
+    train, test = np.arange(303), np.arange(303, 900)  # The group 50 is on both sides.
+    data = ccl_jax.tasks.TaskData(
+        *((x[rows], x[rows, 0] > 0) for rows in (train, test)),
+        train_groups=groups[train],
+        test_groups=groups[test],
+    )
+    ccl_jax.tasks.register("signs", model=nn.Dense(2))(lambda data_dir: data)
+    config = ccl_jax.Config(task="signs", agents=2, epochs=1, devices=1, quiet=True)
+    assert ccl_jax.prepare(config).problem.train.size == 300
+    # The 597 examples alone would get 50 parts, but there are only 100 groups.
+    assert len(ccl_jax.train(config, save=False)[jackknife.KEY]["consensus_loss"]) == 10

@@ -1,4 +1,4 @@
-"""Tables with a schema, in which no row changes the preprocessing, the sizes or the values of others."""
+"""Private tables, in which no row changes the preprocessing, the sizes or the values of others."""
 
 import collections
 import json
@@ -46,16 +46,21 @@ def test_the_refusal_without_a_schema_shows_a_valid_one(tmp_path):
         ("sex =", "ward =", "has no column ward"),
         ("max = 100", "max = 20", "max clearly above min"),
         ("max = 100", "max = inf", "finite bounds"),
-        (", max = 100", "", "has the bounds {'min': 20}. Give exactly min and max"),
+        (", max = 100", "", "lacks a bound"),
         ("max = 100", 'max = "100"', "numbers without quotes"),
         ("{ min = 20, max = 100 }", "20", "neither bounds nor categories"),
-        ("ill =", "[columns]\nill =", r"Remove any line \[columns\]"),
+        ("ill =", "[columns]\nill =", r"line such as \[columns\]"),
         ("age =", "age.years =", "contain a dot in quotes"),
-        ("{ min = 20, max = 100 }", "[20, 100]", "column age .* most of its values are outside"),
-        ("20, max = 100", "7300, max = 36500", "column age .* most of its values are outside"),
-        ('"F", "M"', "false, true", "column sex .* most of its values are outside"),
-        ('"M"', '"f"', "two different"),
-        ('"M"', '"M", "NA"', "omit missing values"),
+        ("{ min = 20, max = 100 }", "[20, 100]", "age has 117 of 120 values other than 20, 100"),
+        ("20, max = 100", "7300, max = 36500", "age has 120 of 120 values outside .* another unit"),
+        ('"F", "M"', "false, true", "sex has 120 of 120 values other .* 'f', 'm'.* spelling"),
+        ('"M"', '"F"', "List different texts"),
+        ('"no", ', "", "only one class"),
+        ("ill =", "schema.drafted = true\nschema.reviewed = true\nill =", "drafted from rows"),
+        ("ill =", 'schema.label = "sex"\nill =', "has the label sex, not ill"),
+        ("ill =", 'schema.patient = "age"\nill =', "also lists the patient column"),
+        ("ill =", 'schema.encoding = "ansi-7"\nill =', "unknown encoding"),
+        ("ill =", "schema.reveiwed = true\nill =", "has the entry reveiwed"),
         ('"yes"', '"ja"', "'yes' in row .* none of the classes no, ja"),
         ("]", "", "cannot be read"),
     ],
@@ -129,13 +134,13 @@ def test_the_statement_tells_whether_rows_or_patients_are_protected(tmp_path):
 
 
 def test_only_filled_cells_count_as_outside_the_schema_and_a_numeric_label_does(tmp_path):
-    table = patients().assign(marker=[1, 1, 9] + [np.nan] * 117, ill=50.5)
+    table = patients().assign(marker=[1] * 5 + [9] * 5 + [np.nan] * 110, ill=50.5)
     schema = SCHEMA.replace('["no", "yes"]', "{ min = 0, max = 60 }")
     assert api.read(private(tmp_path, table, schema)).regression
     table.loc[0, "marker"] = 9
-    with pytest.raises(ValueError, match=r"column marker .* outside the schema"):
+    with pytest.raises(ValueError, match="column marker has 6 of 10 values outside"):
         api.read(private(tmp_path, table, schema))
-    with pytest.raises(ValueError, match=r"column ill .* outside the schema"):
+    with pytest.raises(ValueError, match="column ill has 120 of 120 values outside"):
         api.read(private(tmp_path, table.assign(ill=61), schema))
 
 
@@ -179,13 +184,17 @@ def test_values_outside_the_schema_are_reported(tmp_path):
     table = patients().assign(marker=1.0)
     table.loc[:2, "age"], table.loc[0, "sex"] = 130, "x"
     config = private(tmp_path, table)
-    dataset, fitted = read(config.data_dir, schema=config.schema)
-    assert "from 20 to 100; 3 rows are clipped" in dataset.notes[-1]
-    assert '1 rows count as "other" (x)' in dataset.notes[-1]
-    _, notes = new_rows.inputs(new_rows.read(table, fitted.input_names), fitted, check_scale=True)
-    assert "age has a value outside the schema in 3 of 120 rows" in notes[0]
+    dataset, fitted = read(config.data_dir, schema=config.schema, dp_epsilon=3)
+    assert "age has 3 of 120 values outside its bounds 20 and 100: '130'" in dataset.notes[-2]
+    assert "sex has 1 of 120 values other than F, M: 'x'" in dataset.notes[-1]
+
+    def notes_of(table):
+        rows = new_rows.read(table, fitted.input_names, fitted.schema)
+        return new_rows.inputs(rows, fitted, check_scale=True)[1]
+
+    assert "age has 3 of 120 values outside" in notes_of(table)[0]
     with pytest.raises(ValueError, match="--nocheck_scale"):
-        new_rows.inputs(new_rows.read(table.assign(age=500), ["age"]), fitted, check_scale=True)
+        notes_of(table.assign(age=500))
 
 
 def test_a_private_table_learns_and_exports_only_its_schema(tmp_path):
@@ -194,7 +203,7 @@ def test_a_private_table_learns_and_exports_only_its_schema(tmp_path):
     run, new = ccl_jax.load_run(tmp_path / "run"), patients(500, seed=1).assign(marker=1)
     probabilities = run.predict(new)[:, 1]
     assert roc_auc_score(new.ill == "yes", probabilities) > 0.93  # The age alone reaches 0.97.
-    with pytest.warns(UserWarning, match="clipped to the bounds 20 and 100"):
+    with pytest.warns(UserWarning, match="outside its bounds 20 and 100"):
         beyond = run.predict(new.assign(age=130), check_scale=False)
     np.testing.assert_array_equal(beyond, run.predict(new.assign(age=100)))
 
@@ -205,5 +214,5 @@ def test_a_private_table_learns_and_exports_only_its_schema(tmp_path):
     assert not (about["sums"] or about["metrics"] or about["preprocessing"]["rows"])
 
     (tmp_path / "schema.toml").write_text(SCHEMA.replace("100", "99"))
-    with pytest.raises(ValueError, match="another set of examples"):
+    with pytest.raises(ValueError, match="has changed since the run began"):
         ccl_jax.train(config.replace(resume=True))

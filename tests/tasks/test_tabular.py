@@ -1,4 +1,4 @@
-"""The task "tabular": roles of columns, files as people save them, and equal results at real sites."""
+"""The task "tabular": files as people save them, the preprocessing, and the model."""
 
 import numpy as np
 import pandas as pd
@@ -6,7 +6,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax.runs import api
-from ccl_jax.tasks.tabular import Preprocessing, encoding, files, model
+from ccl_jax.tasks.tabular import Preprocessing, encoding, model, new_rows, schema
 
 
 def patients(rows=120, seed=0, prefix="p"):
@@ -38,9 +38,10 @@ def saved(table, path, **options):
     return path
 
 
-def hospitals(folder):
+def hospitals(folder, scale=1):
     """Only one has the ward "icu" and any values of `rare`, and one is very small."""
     for seed, (name, rows) in enumerate({"a": 150, "b": 90, "c": 60, "d": 8}.items()):
+        rows *= scale
         table = patients(rows, seed, name).assign(ward="general", rare=np.nan)
         if name == "a":
             table.loc[::2, "ward"], table["rare"] = "icu", np.arange(rows) % 7
@@ -75,30 +76,6 @@ def test_a_missing_number_becomes_the_mean_and_is_marked(tmp_path):
     np.testing.assert_array_equal(marks.values[:, 0], missing)
 
 
-def test_identifiers_dates_and_free_text_are_no_inputs(tmp_path):
-    rows = np.arange(120)
-    table = patients().assign(
-        count=rows + 1,
-        record=[f"{k * 37:06}" for k in rows],
-        seen=[f"{k % 28 + 1}.03.2020" for k in rows],
-        remark=[f"seen by doctor {k}" for k in rows],
-        stage=np.array(["1", "2", "2a", "3"])[rows % 4],
-        same=3,
-    )
-    _, fitted = read(saved(table, tmp_path / "t.csv"))
-    assert [x.name for x in fitted.numeric] == ["age", "marker"]
-    assert {x.name: x.categories for x in fitted.categorical} == {
-        "sex": ("f", "m"),
-        "stage": ("1", "2", "2a", "3"),
-    }
-    assert fitted.unused == dict.fromkeys(["patient_id", "count", "record"], "an identifier") | {
-        "seen": "dates",
-        "remark": "free text",
-        "same": "constant",
-    }
-    assert fitted.identifier == "patient_id"
-
-
 def with_title(table, path):
     path.write_text(f"Patients, 2020\n\n{table.to_csv(index=False)},,,,\n")
 
@@ -107,6 +84,14 @@ def with_spellings(table, path):
     saved(
         table.assign(sex=[f" {x.upper()}" if k % 3 else x for k, x in enumerate(table.sex)]), path
     )
+
+
+def with_codebook(table, path):
+    with pd.ExcelWriter(path) as book:
+        pd.DataFrame({"variable": table.columns, "meaning": "see the protocol"}).to_excel(
+            book, sheet_name="Codebook", index=False
+        )
+        table.to_excel(book, sheet_name="Data", index=False)
 
 
 WRITERS = {
@@ -119,6 +104,16 @@ WRITERS = {
     "index.csv": lambda table, path: saved(table, path, index=True),
     "reversed.csv": lambda table, path: saved(table[table.columns[::-1]], path),
     "unlabelled.csv": lambda table, path: saved(pd.concat([table[:3].assign(ill=""), table]), path),
+    "tabs.tsv": lambda table, path: saved(table, path, sep="\t", encoding="utf-16"),
+    "excel.csv": lambda table, path: saved(
+        table, path, encoding="utf-8-sig", lineterminator="\r\n"
+    ),
+    "mac.csv": lambda table, path: saved(table, path, lineterminator="\r"),
+    "quoted.csv.gz": lambda table, path: saved(table, path, quoting=1),
+    "notes.csv": lambda table, path: saved(table.assign(note='a "b",\nc;'), path),
+    "western.csv": lambda table, path: saved(table.assign(town="Genève"), path, encoding="cp1252"),
+    "codebook.xlsx": with_codebook,
+    "lists.parquet": lambda table, path: table.assign(codes=[[1, 2]] * 120).to_parquet(path),
     "t.xlsx": lambda table, path: table.to_excel(path, index=False, startrow=2),
     "t.parquet": lambda table, path: table.astype({"sex": "category"}).to_parquet(path),
 }
@@ -130,10 +125,7 @@ def test_other_forms_give_the_examples_of_the_clean_file(name, tmp_path):
     WRITERS[name](patients(), tmp_path / name)
     dataset, fitted = read(tmp_path / name)
     assert (dataset.checksum, fitted.numeric) == (clean.checksum, wanted.numeric)
-    said = {
-        "unlabelled.csv": "3 of 123, starting with row 2 of",
-        "spellings.csv": "united spellings",
-    }
+    said = {"unlabelled.csv": "3 of 123, starting with row 2 of"}
     assert said.get(name, "") in " ".join(dataset.notes)
 
 
@@ -144,7 +136,9 @@ def test_other_forms_give_the_examples_of_the_clean_file(name, tmp_path):
         ("age", "old", {}, "column age has 'old' in row 10 of"),
         ("age", "1,234", {}, "column age has '1,234' in row 10 of"),
         ("marker", "inf", {}, "column marker has inf in row 10 of"),
-        ("ill", "maybe", {"class_names": "no,yes"}, "'maybe' in row 10 .* not in --class_names"),
+        ("ill", "maybe", {"class_names": "no,yes"}, "'maybe' in row 10 .* none of the classes"),
+        ("sex", "#REF!", {}, "column sex has '#REF!' in row 10 of .* error of a formula"),
+        ("age", "#DIV/0!", {}, "column age has '#DIV/0!' in row 10 of"),
         ("sex", "", {"site_column": "sex"}, "column sex has no value in row 10 of"),
         ("age", "50", {"label_column": "il"}, "t.csv has no column il. Did you mean ill"),
     ],
@@ -162,6 +156,7 @@ def test_a_bad_cell_is_located(column, value, changes, message, tmp_path):
     [
         ("marker", "Age", "two columns named Age"),
         ("marker", "", "Column 3 of .* has values, but no name"),
+        ("p005,", '"p005,', "unclosed quotation mark in the row .p005"),
         ("p005,", "p005,1,", "Row 7 of .* has 6 cells, but the header has 5"),
     ],
 )
@@ -178,6 +173,7 @@ def test_the_rows_of_a_patient_stay_on_one_side(tmp_path):
         set(x.take(np.arange(x.size))[0]["numbers"][:, 0]) for x in (dataset.train, dataset.test)
     ]
     assert (len(ages[0]), len(ages[1]), ages[0] & ages[1]) == (24, 6, set())
+    assert len(set(dataset.test.groups)) == 6  # Intervals count these patients.
 
 
 def test_repeated_visits_do_not_reveal_a_patient(tmp_path):
@@ -187,8 +183,8 @@ def test_repeated_visits_do_not_reveal_a_patient(tmp_path):
     )
     dataset, fitted = read(saved(table.loc[table.index.repeat(12)], tmp_path / "t.csv"))
     assert {x.name: x.categories for x in fitted.categorical} == {
-        "job": ("cook", "farmer", "nurse"),
-        "sex": ("f", "m"),
+        "job": ("", "cook", "farmer", "nurse"),
+        "sex": ("", "f", "m"),
     }
     markers = np.unique(dataset.train.take(np.arange(dataset.train.size))[0]["numbers"][:, 1])
     assert (markers > fitted.numeric[1].edges[-1]).sum() >= 5
@@ -206,26 +202,24 @@ def test_repeated_visits_do_not_reveal_a_patient(tmp_path):
 )
 def test_a_point_can_separate_thousands_in_a_file_with_semicolons(texts, beside, wanted, tmp_path):
     path = saved(pd.DataFrame({"count": texts, "beside": beside}), tmp_path / "t.csv", sep=";")
-    assert encoding.numbers(files.read(path, ["count"]), "count").tolist() == wanted
+    declared = schema.Schema(schema.Column("beside"), (schema.Column("count"),))
+    assert encoding.numbers(new_rows.read(path, ["count"], declared), "count").tolist() == wanted
 
 
 def test_values_that_few_sites_have_are_inputs(tmp_path):
     _, fitted = read(hospitals(tmp_path))
-    assert {x.name: x.categories for x in fitted.categorical}["ward"] == ("general", "icu")
+    assert {x.name: x.categories for x in fitted.categorical}["ward"] == ("", "general", "icu")
     assert "rare" in fitted.input_names
 
 
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda x: x.drop(columns="age"), "column age is in the table of a, but not in that of b"),
-        (
-            lambda x: x.drop(columns="rare"),
-            "column rare is in the table of a, but not in that of b",
-        ),
-        (lambda x: x.assign(ill=x.ill == "yes"), "classes no, yes at a, but False, True at b"),
+        (lambda x: x.drop(columns="age"), "b.t.csv has no column age"),
+        (lambda x: x.assign(ill=x.ill == "yes"), "classes False, True at b, but no, yes elsewhere"),
+        (lambda x: x.assign(age=x.age * 12), "age is typically 6.. at b, but .* elsewhere"),
         (lambda x: x[:0], "b.t.csv has no rows below its header"),
-        (lambda x: x.assign(age="adult"), "column age has numbers at a, but text at b"),
+        (lambda x: x.assign(age="adult"), "column age has 'adult' in row 2 of .*b.t.csv"),
         (lambda x: x.assign(ill=["dead", *x.ill[1:]]), "'dead' in row 2 of .* --class_names"),
     ],
 )
@@ -238,7 +232,7 @@ def test_sites_that_disagree_are_named(change, message, tmp_path):
 def test_a_column_must_be_in_all_files_of_a_site(tmp_path):
     saved(patients(), tmp_path / "a/1.csv")
     saved(patients(prefix="q").drop(columns="age"), tmp_path / "a/2.csv")
-    with pytest.raises(ValueError, match=r"age is in the table of .*1.csv, but not .*2.csv"):
+    with pytest.raises(ValueError, match=r"2.csv has no column age"):
         read(tmp_path)
 
 
@@ -247,7 +241,9 @@ def test_regression_is_detected_and_loads_without_the_data(tmp_path):
     table["cost"] = 5000 + 100 * table.age + 900 * (table.sex == "m")
     path = saved(table, tmp_path / "t.csv")
     config = settings(path, label_column="cost", workdir=str(tmp_path / "run"))
-    assert ccl_jax.train(config)["consensus_r2"] > 0.98
+    assert ccl_jax.train(config)["consensus_r2"] > 0.995
+    chosen = api.read(config).task.length.epochs
+    assert ccl_jax.load_run(config.workdir).config.epochs == chosen != config.epochs
     other = config.replace(workdir=str(tmp_path / "other"))
     with pytest.raises(ValueError, match="no classes to weight"):
         ccl_jax.train(other.replace(class_weights="balanced"))
@@ -258,11 +254,12 @@ def test_regression_is_detected_and_loads_without_the_data(tmp_path):
             ccl_jax.train(other.replace(data_dir=data_dir, init_from=config.workdir))
     warm = other.replace(init_from=config.workdir, epochs=1, lr=1e-6)
     assert ccl_jax.train(warm)["consensus_r2"] > 0.98
-    rows = files.read(path, ["cost"])
     path.unlink()
     run = ccl_jax.load_run(tmp_path / "run")
-    _, costs = run.predict(encoding.inputs(rows, run.task.model.preprocessing))
-    assert np.abs(np.asarray(costs) - table.cost.to_numpy()).mean() < 200
+    assert np.abs(run.predict(table) - table.cost).mean() < 50
+    old = table.assign(age=200, sex="f")  # This is seven deviations above the mean.
+    with pytest.warns(UserWarning, match="age has 400 of 400 values outside"):
+        assert run.predict(old, check_scale=False).mean() == pytest.approx(25_000, rel=0.03)
 
 
 def test_the_default_optimizer_applies_only_to_the_default_algorithm(tmp_path):
@@ -281,3 +278,15 @@ def test_many_numbers_can_be_classes(tmp_path):
     assert read(path, class_names=",".join(classes))[1].label.classes == classes
     with pytest.raises(ValueError, match="List its classes"):
         read(path, regression=False)
+
+
+def test_validation_rows_decide_on_the_network(tmp_path):
+    rng = np.random.default_rng(0)
+    table = pd.DataFrame(rng.normal(size=(1500, 3)), columns=list("abc"))
+    noise = rng.logistic(size=1500)
+    for risk, has_network in [(table.a - table.b, False), (4 * table.a * table.b, True)]:
+        path = saved(table.assign(ill=risk + noise > 0), tmp_path / "t.csv")
+        dataset, fitted = read(path)
+        assert fitted.has_network == has_network
+        length = dataset.task.length
+        assert length.epochs * length.steps == pytest.approx(4 / 3 * fitted.steps, abs=length.steps)

@@ -31,6 +31,14 @@ _SITES = (
     f"(hospital|clinic|center|centre|institution){_ID}?",
     f"(site|plant|client|domain){_ID}?",
 )
+_ROW_NUMBER = r"\(unnamed\)|unnamed: 0|rownames?|row|__index_level_0__"
+_IDENTIFIER = r"(?i:(.*[\W_])?(id|uuid|identifier))|.*[a-z](Id|ID)"
+_PERSONAL = (
+    "(patient|pat|pt|doctor|physician|contact|home|work)?"
+    "((first|last|middle|given|family|full|maiden|sur|fore|nick|vor|nach|f|l)?name|initials"
+    "|nom|prénom|prenom|nombre|apellidos?|(tele|cell)?(phone|fon)(no|number)?|tel|mobile|e?mail"
+    "|(street|email)?address|street|ssn|dob|dateofbirth|birthda(te|y))"
+)
 _FILE_WORDS = {"file", "filename", "filepath", "path", "image", "img", "photo", "picture", "sop"}
 _METADATA_WORDS = {
     *("age", "sex", "gender", "date", "time", "year", "width", "height", "weight", "size", "fold"),
@@ -46,6 +54,21 @@ def group_unit(name: str) -> str | None:
     if match := _match(_PART_OF_PATIENT, name):
         return match[1]
     return next((unit for pattern, unit in _OTHER_GROUPS.items() if _match(pattern, name)), None)
+
+
+def is_row_number(name: str) -> bool:
+    """Returns whether a header is one that programs give to the row numbers."""
+    return bool(re.fullmatch(_ROW_NUMBER, name.lower()))
+
+
+def is_identifier(name: str) -> bool:
+    """Returns whether a column is named like one that identifies something."""
+    return bool(group_unit(name) or re.fullmatch(_IDENTIFIER, name))
+
+
+def is_personal(name: str) -> bool:
+    """Returns whether a column is named like one of people's names or contact details."""
+    return bool(_match(_PERSONAL, name))
 
 
 def site_rank(name: str) -> int:

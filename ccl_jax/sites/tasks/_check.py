@@ -1,12 +1,10 @@
 """Tests a site and its task without training, for --check."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
 
-from ccl_jax import tasks
-from ccl_jax.devices import hosts
 from ccl_jax.runs import preparation
 from ccl_jax.runs.adapters.tasks import TaskProblem, reading
 from ccl_jax.runs.config import Config
@@ -20,7 +18,7 @@ from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.tasks import _disclosure, _setup
 from ccl_jax.sites.tasks._setup import Numbers
 
-_FACT_TYPES = {"agents": int, "examples": int, "validation": int, "table": dict}
+_FACT_TYPES: dict[str, type] = {"agents": int, "examples": int, "validation": int}
 
 
 def check(
@@ -41,12 +39,10 @@ def check(
         "agents": 1,
         "examples": dataset.select(config.split_rules()).train.size,
         "validation": stopping.examples.size if stopping else 0,
-        "table": dataset.report or {},
     }
 
     def prepare(entries: run_identity.Entries) -> dict[str, Any]:
         known = dict(zip(connection.names, (entry["facts"] for entry in entries), strict=True))
-        _tell_columns(dataset, known)
         sizes = np.array([x["examples"] for x in known.values()])
         held_out = [x["validation"] for x in known.values()]
 
@@ -75,23 +71,11 @@ def check(
         record=None,
         is_valid_facts=_is_valid_facts,
         has_common_state=False,
-        disclosure=messages.of_check(dataset),
+        disclosure=messages.of_run(dataset),
     )
     own = run_identity.OwnData("", facts, {}, connection)
-    findings = rehearsal.check(site, own, prepare, all_have_data=True)
-    if 0 < len(findings.facts) < len(connection.entries):
-        _tell_columns(dataset, findings.facts)
-    return findings
+    return rehearsal.check(site, own, prepare, all_have_data=True)
 
 
 def _is_valid_facts(facts: Any) -> bool:
     return frames.has_fields(facts, _FACT_TYPES) and 0 < facts["examples"] < 2**31
-
-
-def _tell_columns(dataset: tasks.TaskDataset, facts: Mapping[str, Any]) -> None:
-    if dataset.report is None or dataset.preprocessing is None:
-        return
-    from ccl_jax.tasks.tabular import preview  # Arrow starts threads when it is imported.
-
-    reports = {name: facts[name]["table"] for name in sorted(facts)}
-    hosts.tell(preview.describe(reports, dataset.preprocessing["label"]))

@@ -14,9 +14,6 @@ from ccl_jax.sites.driver import consent, disclosure
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.disclosure import Content, Disclosure
 
-# Each site describes its table in its own row of a sum, so masks do not hide the description.
-_COLUMNS = Content("the names of columns and categories", risk="values in a site's table")
-
 _WITHOUT_SUMS = "replace the task's sum_over_sites by mean_over_sites"
 
 
@@ -49,13 +46,6 @@ class Messages:
         statistics = disclosure.of_statistics(self._is_masked, is_private=False)
         contents = [*self.planned.contents, statistics]
         return self.planned._replace(contents=contents, remedy=_WITHOUT_SUMS)
-
-    def of_check(self, dataset: tasks.TaskDataset) -> Disclosure:
-        """A check compares the tables on connecting, instead of in a sum."""
-        planned = self.of_run(dataset)
-        return planned._replace(
-            contents=[x._replace(is_early=x == _COLUMNS) for x in planned.contents]
-        )
 
     def with_guarantee(self, planned: Disclosure, data: Data) -> Disclosure:
         """Completes the messages of a run that has been built."""
@@ -100,7 +90,7 @@ class Messages:
 
     def unit_of(self, dataset: tasks.TaskDataset) -> str:
         """Like `unit`. It names the column of a table, because groups of two columns are two units."""
-        if not dataset.has_schema:
+        if not dataset.is_public:
             return self.unit(dataset.train.groups is not None)
         unit = self.unit(dataset.group is not None)
         return f"group ({dataset.group})" if unit == privacy.GROUP else unit
@@ -110,7 +100,8 @@ class Messages:
         config = self._config
         statistics = disclosure.of_statistics(self._is_masked, self._is_private)
         if config.task == tasks.tabular.NAME:
-            return [] if config.schema else [_COLUMNS, statistics]
+            trials = Content("trial models", self._is_masked, "single records")
+            return [] if self._is_private else [statistics, trials]
         if config.task == tasks.text.NAME:
             finds_classes = config.label_column is not None and config.class_names is None
             return [disclosure.CLASS_NAMES] * finds_classes
@@ -120,7 +111,7 @@ class Messages:
     def _remedy(self) -> str:
         contents = self._of_reading()
         flags = defaults.private_flags(self._config)
-        flags += ["--schema=FILE"] * (_COLUMNS in contents)
+        flags += ["--schema=FILE"] * (self._config.task == tasks.tabular.NAME and bool(contents))
         flags += [consent.CLASSES_FLAG] * (disclosure.CLASS_NAMES in contents)
         # Only built-in tasks take `place`, and they need no exact sums in a private run.
         has_own_sums = "sum_over_sites" in self._parameters and "place" not in self._parameters

@@ -98,8 +98,10 @@ def must_agree(config: Config, code: Collection[str], dataset: tasks.TaskDataset
     own = {*MAY_DIFFER, *_PATHS, *privacy.OF_EACH_SITE}
     shared = {name: settings[name] for name in settings.keys() - own}
     shared |= provenance.shared_model(TaskProblem.identify_model(config))
-    if dataset.has_schema:
-        shared["the schema"] = fingerprint(frames.checksum(dataset.preprocessing), [])
+    preprocessing = dataset.preprocessing or {}
+    if dataset.is_public or (dataset.is_table and "schema" in preprocessing):
+        agreed = preprocessing if dataset.is_public else preprocessing["schema"]
+        shared["the schema"] = fingerprint(frames.checksum(agreed), [])
     checksum = fingerprint(frames.checksum(sorted(set(code))), [])
     return dict(sorted(shared.items())) | {"the code of the task": checksum}
 

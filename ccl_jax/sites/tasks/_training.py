@@ -122,7 +122,7 @@ def train(
         total=exact_total, noisy_total=total_of_mean, sites=len(connection.entries)
     )
     if has_begun:
-        site = reading.continuing(config, directory, site)
+        site = reading.continuing(directory, site)
     dataset = _setup.read(config, connection, site)
     config = reading.with_choices(config, dataset, given)
     dataset, stopping = _setup.hold_out(config, dataset, connection)

@@ -1,11 +1,12 @@
-"""Finds the rows of a table that are copies: equal in every cell, including any identifier."""
+"""Finds the rows of a table that are copies: equal in all cells that are read, such as identifiers."""
 
 import zlib
 
 import numpy as np
 
 from ccl_jax.data import copies
-from ccl_jax.tasks.tabular import _roles, cells
+from ccl_jax.data.sets import column_names
+from ccl_jax.tasks.tabular import cells
 from ccl_jax.tasks.tabular.cells import Cells
 from ccl_jax.tasks.tabular.files import Rows
 
@@ -17,7 +18,7 @@ def find(rows: Rows, label_column: str | None, site_column: str | None) -> np.nd
     columns = {
         name: rows.columns[name]
         for name in sorted(rows.columns, key=lambda name: name == label)
-        if name != site and not _roles.is_row_number(name)
+        if name != site and not column_names.is_row_number(name)
     }
     # Most rows differ in the first columns, so only the others need to be compared further.
     keys, repeated = np.zeros(len(rows), np.int64), np.arange(len(rows))
@@ -39,7 +40,7 @@ def _values(name: str, column: Cells) -> np.ndarray:
     """Texts and identifiers get random numbers, because they are not points of a small grid."""
     numbers = cells.numbers(column)
     is_number = ~np.isnan(numbers) | ~cells.is_filled(column)
-    if is_number.all() and not _roles.names_identifier(name):
+    if is_number.all() and not column_names.is_identifier(name):
         return numbers
     texts, codes = cells.distinct(column)
     return np.array([zlib.crc32(text.encode()) for text in texts], float)[codes]

@@ -1,30 +1,26 @@
-"""Computes the preprocessing from the training rows of all sites.
-
-A simulation describes and counts each of its sites separately, and so gets the result of real sites.
-"""
+"""Computes the preprocessing from sums over the training rows of all sites."""
 
 import dataclasses
-import json
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
 
-from ccl_jax.data.sets import column_names
 from ccl_jax.tasks._reading import Site
-from ccl_jax.tasks.tabular import _roles, cells, encoding
-from ccl_jax.tasks.tabular._roles import CATEGORIES, FEWEST_ROWS, NUMBERS, Description
+from ccl_jax.tasks.tabular import encoding
 from ccl_jax.tasks.tabular.files import Rows
-from ccl_jax.tasks.tabular.preprocessing import Categorical, Label, Numeric, Preprocessing
+from ccl_jax.tasks.tabular.preprocessing import Label, Numeric, Preprocessing, categorical_of
+from ccl_jax.tasks.tabular.schema import Schema
 
+_FEWEST_VALUES = 5
 _MOST_BINS, _ROWS_PER_BIN = 12, 40
 # Each histogram divides the interval that holds a quantile into this many parts.
 _HISTOGRAMS, _PARTS = 5, 10
 # An edge has this many rows beyond it, and an interval with fewer is not divided.
 _FEW_ROWS = 10
 
-_ADVICE = "Correct it, list all classes in --class_names, or pass --regression to predict a number."
+# The nearest common units, such as pounds and kilograms, differ by a little more than this factor.
+_OTHER_UNIT, _DEVIATIONS_OF_UNIT = 2, 3
 
 
 @dataclasses.dataclass(frozen=True)
@@ -49,179 +45,104 @@ class Sites:
     place: Site
     total: Callable[[Any], Any]
 
-    def gather(self, values: dict[str, Any]) -> dict[str, Any]:
-        """Unites a dictionary of each real site. Each writes its JSON into its own row of a sum."""
-        if self.place.sites == 1:
-            return values
-        text = np.frombuffer(json.dumps(values).encode(), np.uint8)
-        is_here = np.arange(self.place.sites) == self.place.number
-        lengths = self.total(is_here * len(text))
-        texts = self.total(np.outer(is_here, np.pad(text, (0, lengths.max() - len(text)))))
-        parts = [json.loads(x.astype(np.uint8).tobytes().rstrip(b"\0")) for x in texts]
-        return {name: value for part in parts for name, value in part.items()}
 
-    def once_per_group(self, name: str, positions: np.ndarray) -> cells.Cells:
-        """Returns some cells of a column. A value counts once, however often a patient repeats it."""
-        column = self.rows.column(name).take(positions)
-        if self.groups is None:
-            return column
-        pairs = pa.table({"group": self.groups[positions], "cell": column})
-        return pairs.group_by(pairs.column_names, use_threads=False).aggregate([])["cell"]
+def fit(sites: Sites, schema: Schema) -> Preprocessing:
+    """Returns the same preprocessing at every site."""
+    columns = [x for x in (*schema.inputs, schema.label) if not x.categories]
+    values = np.empty((len(columns), sites.is_training.sum()))
+    for position, column in enumerate(columns):
+        values[position] = encoding.numbers(sites.rows, column.name)[sites.is_training]
+    is_compared = [not x.differs_by_site for x in columns]
+    _check_scales(sites, [x.name for x in columns if not x.differs_by_site], values[is_compared])
 
-    def count(self, indices: np.ndarray, size: int) -> np.ndarray:
-        """Returns `[size]`, the number of training rows that have each index."""
-        return np.bincount(indices[self.is_training & (indices >= 0)], minlength=size)
-
-
-def fit(
-    sites: Sites,
-    label: str,
-    roles: dict[str, str],
-    classes: tuple[str, ...],
-    regression: bool | None,
-) -> Preprocessing:
-    """Returns the same preprocessing at every site.
-
-    Args:
-      sites: The rows.
-      label: The header of the label.
-      roles: The role of each column that a flag selects, by its header.
-      classes: The declared classes, if any.
-      regression: Whether the label is a number to predict; None to judge by its values.
-    """
-    reports = sites.gather(describe(sites, label, roles, has_classes=bool(classes or regression)))
-    columns = _roles.agree({site: report["columns"] for site, report in reports.items()})
-    labels = {site: report["label"] for site, report in reports.items()}
-    has_numbers = any(x and x["kind"] == NUMBERS for x in labels.values())
-    if has_numbers and regression is False:
-        raise ValueError(f"The column {label} has numbers. List its classes in --class_names.")
-    regression = bool(regression) or has_numbers
-    if not regression:
-        classes = find_classes(sites, label, classes, labels, _ADVICE)
-
-    numeric = [column["name"] for column in columns if column["kind"] == NUMBERS]
-    named = {x["name"]: ("", *x["categories"]) for x in columns if x["kind"] == CATEGORIES}
-    counts = _count(sites, numeric, named)
-    is_kept = {name: rows >= FEWEST_ROWS for name, rows in counts["columns"].items()}
-    measured = [name for name in numeric if is_kept[name][1]]
-    statistics = _statistics(sites, measured + [label] * regression)
-    fitted_label = Label(label, classes)
-    if regression:
-        fitted_label = Label(label, (), *statistics[label][:2])
-        if not fitted_label.deviation:
-            raise ValueError(f"All training rows have the same {label}. Check --label_column.")
-
-    inputs = [Numeric(x, *statistics[x], bool(is_kept[x][0])) for x in measured]
-    inputs = [x for x in inputs if x.deviation or x.marks_missing]
-    categorical = [
-        Categorical(name, tuple(x for x, kept in zip(names, is_kept[name], strict=True) if kept))
-        for name, names in named.items()
-        if is_kept[name][1:].any() and counts["columns"][name].max() < counts["rows"]
-    ]
-    if not inputs and not categorical:
-        raise ValueError(
-            f"{sites.rows.sources[0].path} has no column from which {label} could be predicted. An "
-            f"input needs numbers, or categories with at least {FEWEST_ROWS} rows."
-        )
-    used = {x.name for x in inputs} | {x.name for x in categorical}
-    unused = {
-        x["name"]: _reason(x, counts["columns"].get(x["name"]))
-        for x in columns
-        if x["name"] not in used
+    rows, counts = sites.total((values.shape[1], (~np.isnan(values)).sum(axis=1)))
+    # The sum of a few values would reveal them.
+    is_measured = counts >= _FEWEST_VALUES
+    names = [x.name for x, is_kept in zip(columns, is_measured, strict=True) if is_kept]
+    statistics = _statistics(sites, values[is_measured], counts[is_measured])
+    marks = rows - counts[is_measured] >= _FEWEST_VALUES
+    numeric = {
+        name: Numeric(name, *found, bool(marks_missing))
+        for name, found, marks_missing in zip(names, statistics, marks, strict=True)
     }
-    return Preprocessing(
-        fitted_label,
-        tuple(inputs),
-        tuple(categorical),
-        roles | unused,
-        _identifier(roles | unused),
-        int(counts["rows"]),
+    label = Label(schema.label.name, schema.label.names)
+    if not label.classes:
+        target = numeric.pop(label.name, None)
+        if target is None or not target.deviation:
+            raise ValueError(f"The training rows have too few different values of {label.name}.")
+        label = Label(label.name, (), target.mean, target.deviation)
+    inputs = tuple(x for x in numeric.values() if x.deviation or x.marks_missing)
+    if not inputs and not categorical_of(schema):
+        raise ValueError(
+            f"Every input in {sites.rows.sources[0].path} is constant, or has fewer than "
+            f"{_FEWEST_VALUES} values. Add rows or columns."
+        )
+    return Preprocessing(label, inputs, categorical_of(schema), int(rows), schema)
+
+
+def _check_scales(sites: Sites, names: list[str], values: np.ndarray) -> None:
+    """Refuses a site whose numbers are a multiple of the others'. It compares their logarithms."""
+    if len(sites.names) * sites.place.sites == 1 or not names:
+        return
+    logs = np.log(np.where(values == 0, np.nan, np.abs(values)))
+    of_row = sites.of_row[sites.is_training]
+    by_site = [logs[:, of_row == site] for site in range(len(sites.names))]
+    counts = np.array([(~np.isnan(x)).sum(axis=1) for x in by_site])
+    means = np.array([np.nansum(x, axis=1) for x in by_site]) / np.maximum(counts, 1)
+    squares = np.array(
+        [
+            np.nansum((x - mean[:, None]) ** 2, axis=1)
+            for x, mean in zip(by_site, means, strict=True)
+        ]
     )
-
-
-def describe(sites: Sites, label: str, roles: Collection[str], has_classes: bool) -> dict[str, Any]:
-    """Returns everything that each site sends without a mask."""
-    rows, reports = sites.rows, {}
-    is_alone = len(sites.names) == 1 and sites.place.sites == 1 and not sites.place.is_check
-    for number, site in enumerate(sites.names):
-        own = np.flatnonzero(sites.of_row == number)
-        training = own[sites.is_training[own]]
-        keys = {key for file in np.unique(rows.origins[own, 0]) for key in rows.sources[file].keys}
-        columns = {
-            cells.key(name): _roles.describe(name, sites.once_per_group(name, training))
-            for name in rows.columns
-            if cells.key(name) in keys and name != label and name not in roles
-        }
-        labels = None
-        if not has_classes:
-            labels = _roles.describe_label(
-                rows.column(label).take(own), 1 if is_alone else FEWEST_ROWS
-            )
-        reports[site] = {"columns": columns, "label": labels}
-    return reports
-
-
-def find_classes(
-    sites: Sites, label: str, declared: tuple[str, ...], labels: dict[str, Description], advice: str
-) -> tuple[str, ...]:
-    """Returns the classes. If a site has another, all sites stop, but only that one learns which."""
-    classes = declared
-    if sites.place.is_check and not declared:  # Other sites may name this site's rare classes.
-        return (*_roles.frequent(sites.rows.column(label), 1), "")
-    if not declared:
-        spellings = _roles.agree_on_classes(label, labels)
-        classes = tuple(spellings[key] for key in sorted(spellings, key=_order))
-    is_unknown = cells.indices(sites.rows.column(label), classes) < 0
-    if sites.total(int(is_unknown.any())):
-        problem = "is not in --class_names" if declared else f"no site has in {FEWEST_ROWS} rows"
-        sites.rows.refuse(label, is_unknown, f", a class that {problem}. {advice}")
-        raise ValueError(f"Another site has a class of {label} that {problem}. {advice}")
-    if len(classes) < 2:
-        raise ValueError(f"All rows have the same {label}, {classes[0]}. Check --label_column.")
-    return classes
-
-
-def _order(key: str) -> tuple[int, str]:
-    """Sorts the class 2 before the class 10."""
-    return int(key) if key.isdecimal() else -1, key
-
-
-def _count(sites: Sites, numeric: list[str], named: dict[str, tuple[str, ...]]) -> dict[str, Any]:
-    """Sums `Sites.count` of each column's categories; for numbers, of the missing and other values."""
-    rows = sites.rows
-    columns = {x: sites.count(cells.is_filled(rows.column(x)).astype(int), 2) for x in numeric}
-    for name, categories in named.items():
-        columns[name] = sites.count(cells.indices(rows.column(name), categories), len(categories))
-    return sites.total({"rows": int(sites.is_training.sum()), "columns": columns})
+    counts = np.where(counts >= _FEW_ROWS, counts, 0)
+    own = np.array([counts, counts * means, np.where(counts, squares, 0)])
+    total = sites.total(own.sum(axis=1))
+    others = total[0] - counts
+    distances = means - (total[1] - counts * means) / np.maximum(others, 1)
+    within_sites = total[2] / np.maximum(total[0], 1)
+    spread = np.sqrt(np.maximum(squares / np.maximum(counts, 1), within_sites))
+    is_far = np.abs(distances) > np.maximum(np.log(_OTHER_UNIT), _DEVIATIONS_OF_UNIT * spread)
+    # A column that is constant at each site describes the sites.
+    is_far &= (counts > 0) & (others > 0) & (within_sites > 1e-6)
+    gaps = is_far * np.abs(distances)
+    far_sites, summed = sites.total(np.array([is_far.sum(axis=0), gaps.sum(axis=0)]))
+    for column in np.flatnonzero(far_sites):
+        # One odd site can also make the others look far, but less so.
+        site, where = int(gaps[:, column].argmax()), "on another scale at another site"
+        if gaps[site, column] > 0.999 * summed[column] / far_sites[column]:
+            own_size, usual = np.exp(means[site, column] - [0, distances[site, column]])
+            where = f"typically {own_size:.3g} at {sites.names[site]}, but {usual:.3g} elsewhere"
+        raise ValueError(
+            f"The column {names[column]} is {where}. Use the same unit at all sites. If the sites "
+            "really differ so much, add differs_by_site = true to its bounds in a --schema."
+        )
 
 
 def _statistics(
-    sites: Sites, names: list[str]
-) -> dict[str, tuple[float, float, tuple[float, ...]]]:
-    """Returns the mean, the deviation and the bin edges of numeric columns."""
-    if not names:
-        return {}
-    values = []
-    for name in names:
-        column = encoding.numbers(sites.rows, name)[sites.is_training]
-        values.append(np.sort(column[~np.isnan(column)]))
-    counts, sums = sites.total(np.array([(len(x), x.sum()) for x in values], float)).T
-    means = sums / counts
-    squares = [np.square(x - mean).sum() for x, mean in zip(values, means, strict=True)]
-    deviations = np.sqrt(sites.total(np.array(squares, float)) / counts)
+    sites: Sites, values: np.ndarray, counts: np.ndarray
+) -> list[tuple[float, float, tuple[float, ...]]]:
+    """Returns the mean, the deviation and the bin edges of `[columns, training rows]` values."""
+    if not len(values):
+        return []
+    means = sites.total(np.nansum(values, axis=1)) / counts
+    deviations = np.sqrt(sites.total(np.nansum((values - means[:, None]) ** 2, axis=1)) / counts)
     deviations[deviations <= 1e-7 * np.abs(means)] = 0  # The model computes in float32.
     means, deviations = _rounded(means), _rounded(deviations)
-    if sites.groups is not None:  # Otherwise one patient's rows could put an edge at an extreme.
-        training = np.flatnonzero(sites.is_training)
-        for position, name in enumerate(names):
-            values[position] = np.sort(
-                cells.numbers(sites.once_per_group(name, training).drop_null())
-            )
-    counts = sites.total(np.array([len(x) for x in values], float))
-    edges = _quantiles(sites, values, counts, means, deviations)
-    return dict(
-        zip(names, zip(means.tolist(), deviations.tolist(), edges, strict=True), strict=True)
-    )
+    groups = None if sites.groups is None else sites.groups[sites.is_training]
+    # Each patient's value counts once. Otherwise one patient's rows could put an edge at an extreme.
+    ordered = [once_per_group(x, groups) for x in values]
+    counts = sites.total(np.array([len(x) for x in ordered], float))
+    edges = _quantiles(sites, ordered, counts, means, deviations)
+    return list(zip(means.tolist(), deviations.tolist(), edges, strict=True))
+
+
+def once_per_group(values: np.ndarray, groups: np.ndarray | None) -> np.ndarray:
+    """Returns the sorted numbers without NaN, and without the repetitions within a group."""
+    is_filled = ~np.isnan(values)
+    if groups is None:
+        return np.sort(values[is_filled])
+    return np.unique(values[is_filled] + 1j * groups[is_filled]).real
 
 
 def _quantiles(
@@ -260,19 +181,3 @@ def _levels(count: float) -> np.ndarray:
 def _rounded(values: np.ndarray) -> np.ndarray:
     """Removes the last digits, which depend on the order of a sum."""
     return np.array([float(f"{x:.7g}") for x in values])
-
-
-def _reason(column: Description, counts: np.ndarray | None) -> str:
-    """Returns why a column is no input."""
-    if counts is None:
-        return column["kind"]
-    if not (counts[1:] >= FEWEST_ROWS).any():
-        return "too few equal values" if column["kind"] == CATEGORIES else "too few values"
-    return "constant"
-
-
-def _identifier(unused: dict[str, str]) -> str | None:
-    """Prefers a name such as patient_id to the row numbers."""
-    found = [name for name, role in unused.items() if role in (_roles.IDENTIFIER, _roles.GROUPS)]
-    found.sort(key=lambda name: (not column_names.group_unit(name), _roles.is_row_number(name)))
-    return found[0] if found else None

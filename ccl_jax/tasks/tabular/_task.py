@@ -7,17 +7,25 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-import jax
 import numpy as np
 
-from ccl_jax.tasks._definition import REGISTRY, Length, PreparedData, Task
+from ccl_jax._core import launcher
+from ccl_jax.data import declared_classes
+from ccl_jax.tasks._definition import REGISTRY, Length, PreparedData, ProvisionalEpochs, Task
 from ccl_jax.tasks._reading import Site
-from ccl_jax.tasks.tabular.model import LinearModel, Model
+from ccl_jax.tasks.tabular import schema as schemas
+from ccl_jax.tasks.tabular.model import (
+    LEARNING_RATE,
+    USUAL_STEPS,
+    LinearModel,
+    Model,
+    squared_error,
+)
 from ccl_jax.tasks.tabular.preprocessing import Preprocessing
 from ccl_jax.training.metrics import BUILT_IN, LOSS, Metric
 
 NAME = "tabular"
-EPOCHS_WITH_SCHEMA = 100
+PRIVATE_EPOCHS = 100
 
 Outputs = tuple[Any, Any]
 
@@ -32,14 +40,15 @@ def read(
     class_names: str | None,
     regression: bool | None,
     schema: str | None,
+    dp_epsilon: float | None,
 ) -> PreparedData:
     """Reads one table, or a folder with a file or subfolder for each site."""
-    from ccl_jax.tasks.tabular import _examples  # Arrow starts threads when it is imported.
+    from ccl_jax.tasks.tabular import _examples, draft  # Arrow starts threads when it is imported.
 
-    if data_dir is None or label_column is None:
+    if data_dir is None or not (label_column or schema):
         raise ValueError(
             f"The task {NAME} needs a table and the column to predict. Pass --data_dir=FILE_OR_FOLDER "
-            "and --label_column=NAME."
+            "and --label_column=NAME, or a --schema."
         )
     if regression and class_names:
         raise ValueError(
@@ -47,14 +56,39 @@ def read(
         )
     if schema and class_names:
         raise ValueError("The schema lists the classes. Remove --class_names.")
-    columns = (label_column, site_column, group_column)
-    return _examples.read(
-        data_dir, place, sum_over_sites, *columns, class_names, regression, schema
-    )
+    declared = None if schema is None else schemas.read(Path(schema), label_column)
+    if declared and regression not in (None, not declared.label.categories):
+        raise ValueError(f"--regression contradicts the label in {schema}. Remove the flag.")
+    if place.preprocessing is None:
+        _check_origin(declared, schema, place.name is not None, dp_epsilon is not None)
+    elif declared and not Preprocessing.from_json(place.preprocessing).follows(declared):
+        raise ValueError(
+            f"The schema {schema} has changed since the run began. Restore it, or start a new run."
+        )
+    classes = () if class_names is None else declared_classes.parse(class_names)
+    flags = draft.Choices(label_column or "", site_column, group_column, classes, regression)
+    return _examples.read(data_dir, place, sum_over_sites, flags, declared, dp_epsilon is not None)
 
 
-def _squared_error(deviation: float, outputs: Outputs, targets: jax.Array) -> jax.Array:
-    return ((outputs[1] - targets) / deviation) ** 2
+def _check_origin(
+    schema: schemas.Schema | None, path: str | None, is_site: bool, is_private: bool
+) -> None:
+    if is_private and schema and schema.drafted:
+        raise ValueError(
+            f"The schema {path} was drafted from rows, which --dp_epsilon would then not protect. "
+            "Write one with bounds and categories from general knowledge."
+        )
+    if is_site and schema is None:
+        raise ValueError(
+            "Real sites need a common schema of their tables. Draft it with "
+            f"{' '.join(launcher.words('schema'))}, review it, and pass --schema and --trust_peers "
+            "at every site. For --dp_epsilon, write it from general knowledge instead."
+        )
+    if is_site and schema and not schema.reviewed:
+        raise ValueError(
+            f"Nobody has reviewed the schema {path}. Check every line, and then set schema.reviewed "
+            "= true."
+        )
 
 
 def _rmse(outputs: Outputs, targets: np.ndarray) -> float:
@@ -80,27 +114,27 @@ class _Tabular(Task):
     def for_labels(self, regression: bool | None, label_column: str | None) -> Task:
         if not regression:
             return self
-        loss_fn = functools.partial(_squared_error, 1.0)
+        loss_fn = functools.partial(squared_error, 1.0)
         return dataclasses.replace(self, loss_fn=loss_fn, metrics=_OF_NUMBERS)
 
     def for_data(self, preprocessing: Mapping[str, Any] | None) -> Task:
         assert preprocessing is not None
         fitted = Preprocessing.from_json(preprocessing)
-        if fitted.has_schema:  # Full batches get the most out of a privacy budget.
-            length = Length(EPOCHS_WITH_SCHEMA, steps=1)
+        if fitted.is_public:  # Full batches get the most out of a privacy budget.
+            length = Length(PRIVATE_EPOCHS, steps=1)
             task = dataclasses.replace(self, model=LinearModel(fitted), length=length)
         else:
-            task = dataclasses.replace(self, model=Model(fitted), length=_length(fitted.rows))
+            task = dataclasses.replace(self, model=Model(fitted), length=_length(fitted))
         if fitted.label.classes:
             return task
-        loss_fn = functools.partial(_squared_error, fitted.label.deviation)
+        loss_fn = functools.partial(squared_error, fitted.label.deviation)
         return dataclasses.replace(task, loss_fn=loss_fn, metrics=_OF_NUMBERS)
 
 
-def _length(rows: int) -> Length:
-    batch = np.clip(rows / 10, 64, 1024)
-    epochs = min(np.clip(3.2e5 // rows, 40, 100), max(2, 3.2e6 // rows))
-    return Length(epochs=int(epochs), steps=math.ceil(rows / batch))
+def _length(fitted: Preprocessing) -> Length:
+    steps = math.ceil(fitted.rows / np.clip(fitted.rows / 10, 64, 1024))
+    # The rate decays in the second half of a run, which therefore needs more steps than a trial.
+    return Length(max(2, math.ceil(4 / 3 * (fitted.steps or USUAL_STEPS) / steps)), steps)
 
 
 REGISTRY[NAME] = _Tabular(
@@ -115,11 +149,11 @@ REGISTRY[NAME] = _Tabular(
     trainable=None,
     eval_batch_size=512,
     download=None,
-    settings={"epochs": 50, "batch_size": 0},
+    settings={"epochs": ProvisionalEpochs(50), "batch_size": 0},
     method={
         "algorithm": "tree-all-reduce",
         "hparam": ("optimizer=adam",),
-        "lr": 0.01,
+        "lr": LEARNING_RATE,
         "schedule": "late-decay",
     },
 )

@@ -1,24 +1,30 @@
-"""Finds and reads tables. Their columns are matched by name."""
+"""Finds and reads tables. Their columns are matched by name, and converted only if needed."""
 
 import dataclasses
+import functools
 import itertools
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet
 
-from ccl_jax._core import tables
+from ccl_jax._core import limits, tables
 from ccl_jax._core.names import nearest
-from ccl_jax.tasks.tabular import cells
+from ccl_jax._core.spreadsheets import UNCOMPUTED, UNCOMPUTED_ADVICE
 from ccl_jax.tasks.tabular.cells import Cells
+from ccl_jax.tasks.tabular.schema import key
 
 UNNAMED = "(unnamed)"
 """The name of a first column without a header."""
 
 _SUFFIXES = (".csv", ".csv.gz", ".tsv", ".tsv.gz", ".parquet", *tables.WORKBOOKS)
+
+# So many cells are Python strings at once.
+_CHUNK_CELLS = 500_000
 
 
 class Source(NamedTuple):
@@ -26,25 +32,17 @@ class Source(NamedTuple):
 
     Attributes:
       path: Its path.
-      sheet: The name of the sheet, or "".
-      header: The line of its header; 0 for Parquet.
-      keys: The `cells.key` of each column's name.
-      may_group_digits: Whether a point could separate thousands, and other cells must not decide.
+      keys: The `key` of each column's name.
+      has_semicolons: Whether semicolons separate its cells, so that commas may be decimal.
+      code_page: Its encoding if that is a guess, and otherwise "".
+      problems: The reason why a column cannot be used, by its key.
     """
 
     path: Path
-    sheet: str = ""
-    header: int = 0
     keys: Collection[str] = ()
-    may_group_digits: bool = False
-
-    def line(self, row: int) -> int:
-        """Returns the number that a spreadsheet shows for a row. It reads the file again."""
-        if not self.header:
-            return row + 1
-        table = next(x for x in tables.read(self.path) if x.sheet == self.sheet)
-        lines = (x.line for x in table.rows() if x.line > self.header)
-        return next(itertools.islice(lines, row, None))
+    has_semicolons: bool = False
+    code_page: str = ""
+    problems: Mapping[str, str] = {}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,7 +52,7 @@ class Rows:
     Attributes:
       columns: The cells below each header.
       sources: The files.
-      origins: `[rows, 2]`, the index of each row's file, and its position in that file.
+      origins: `[rows, 2]`, the index of each row's file, and its number in that file.
     """
 
     columns: dict[str, Cells]
@@ -64,15 +62,29 @@ class Rows:
     def __len__(self) -> int:
         return len(self.origins)
 
+    @functools.cached_property
+    def _headers(self) -> dict[str, str]:
+        return {key(name): name for name in reversed(self.columns)}
+
     def find(self, name: str) -> str | None:
         """Returns the header that equals a name, except perhaps for case and spaces."""
-        return next((x for x in self.columns if cells.key(x) == cells.key(name)), None)
+        return self._headers.get(key(name))
 
     def column(self, name: str) -> Cells:
-        """Returns a column. Raises ValueError if there is none of this name."""
+        """Returns a column. Raises ValueError if there is none of this name, or it cannot be used."""
         if (header := self.find(name)) is None:
-            raise ValueError(_no_column(self.sources[0].path, name, list(self.columns)))
+            source = self.sources[0]
+            raise ValueError(_no_column(source.path, name, list(self.columns), source.code_page))
+        for source in self.sources:
+            if problem := source.problems.get(key(name)):
+                raise ValueError(problem)
         return self.columns[header]
+
+    def converted(self, convert: Callable[[str, Cells], Cells | None]) -> "Rows":
+        """Applies a function to each header and column, and omits those for which it returns None."""
+        results = ((name, convert(name, column)) for name, column in self.columns.items())
+        columns = {name: column for name, column in results if column is not None}
+        return Rows(columns, self.sources, self.origins)
 
     def select(self, is_kept: np.ndarray) -> "Rows":
         """Returns some rows."""
@@ -83,8 +95,8 @@ class Rows:
 
     def locate(self, row: int) -> str:
         """Returns where the user finds a row, as in "row 7 of north.csv"."""
-        source, position = self.sources[self.origins[row, 0]], self.origins[row, 1]
-        return f"row {source.line(position)} of {source.path}"
+        file, line = self.origins[row]
+        return f"row {line} of {self.sources[file].path}"
 
     def refuse(self, name: str, is_bad: np.ndarray, advice: str) -> None:
         """Raises ValueError for the first bad cell of a column; `advice` continues the sentence."""
@@ -112,53 +124,76 @@ def find(path: Path) -> list[Path]:
     return found
 
 
-def read(path: Path, known: Collection[str], by_cell: bool = False) -> Rows:
-    """Reads one table. Its header is the first row that has one of the `known` column names."""
-    if path.suffix.lower() == ".parquet":
-        source, parsed, has_decimal_commas = Source(path), _read_parquet(path), False
-    else:
-        source, parsed, has_decimal_commas = _read_text(path, known, by_cell)
-    columns, names, unread = {}, parsed.column_names, parsed.columns
-    is_used = np.zeros(len(parsed), bool)
-    del parsed  # The text of each column is freed as soon as it is converted.
-    for position, name in enumerate(names):
-        column = unread.pop(0)
-        is_used |= cells.is_filled(column)
-        try:
-            column = cells.clean(column, has_decimal_commas, by_cell)
-        except pa.ArrowException:
-            raise ValueError(
-                f"The column {name} of {path} has the type {column.type}. Convert it to numbers or "
-                "text, or remove it."
-            ) from None
-        if name and cells.key(name) in map(cells.key, names[:position]):
-            raise ValueError(
-                f"{path} has two columns named {name}, in row {source.header or 1}. Rename one."
-            )
+def read(path: Path, known: Collection[str], encoding: str | None = None) -> Rows:
+    """Reads the cells of one table as they are stored.
+
+    Args:
+      path: The file.
+      known: Names of columns. The header is the first row that has one of them.
+      encoding: That of a text file which is not Unicode.
+    """
+    if path.suffix.lower() != ".parquet":
+        return _read_text(path, known, encoding)
+    try:
+        file = pyarrow.parquet.ParquetFile(path)
+        _check_size(path, file.metadata.num_rows, len(file.schema_arrow))
+        table = file.read()
+    except (pa.ArrowException, OSError) as error:
+        raise ValueError(f"{path} cannot be read as Parquet ({error}). Copy it again.") from error
+    return _rows(Source(path), table.column_names, table.columns, range(1, len(table) + 1))
+
+
+def of_frame(frame: Any, wanted: Collection[str]) -> Rows:
+    """Like `read`, for the `wanted` columns of a DataFrame."""
+    keys, names, columns = set(map(key, wanted)), [], []
+    for name, series in frame.items():
+        names.append(str(name))
+        if key(str(name)) not in keys:
+            columns.append(pa.chunked_array([pa.nulls(len(frame))]))
+            continue
+        # A column of objects can mix numbers and text, which Arrow refuses.
+        values = series if series.dtype.kind == "f" else series.astype("string")
+        columns.append(pa.chunked_array(pa.array(values, from_pandas=True)))
+    return _rows(Source(Path("the DataFrame")), names, columns, range(1, len(frame) + 1))
+
+
+def _rows(
+    source: Source, names: Sequence[str], columns: Sequence[Cells], lines: Sequence[int]
+) -> Rows:
+    if not lines:
+        raise ValueError(f"{source.path} has no rows below its header. Add at least one.")
+    named, keys, problems = {}, set[str](), dict(source.problems)
+    for position, (name, column) in enumerate(zip(names, columns, strict=True)):
+        if not name and column.null_count == len(column):
+            continue
         # pandas and R write the row numbers as a first column without a header.
-        if name or position == 0:
-            columns[name or UNNAMED] = column
-        elif column.null_count < len(column):
-            raise ValueError(
-                f"Column {position + 1} of {path} has values, but no name in row {source.header or 1}. "
-                "Name the column, or remove it."
+        header = name or (f"(column {position + 1})" if position else UNNAMED)
+        if not name and position:
+            problems[header] = (
+                f"Column {position + 1} of {source.path} has values, but no name. Name the column, "
+                "or remove it."
             )
-    if not is_used.any():
-        raise ValueError(_no_rows(path))
-    origins = np.stack([np.zeros(len(is_used), int), np.cumsum(is_used) - 1], axis=1)
-    source = source._replace(keys=set(map(cells.key, columns)))
-    return Rows(columns, (source,), origins).select(is_used)
+        if key(header) in keys:
+            problems[key(header)] = f"{source.path} has two columns named {name}. Rename one."
+        keys.add(key(header))
+        named[header] = column
+    origins = np.outer(lines, [0, 1])
+    return Rows(named, (source._replace(keys=keys, problems=problems),), origins)
 
 
 def join(parts: Sequence[Rows]) -> Rows:
     """Returns the rows of several files. A column that a file lacks is empty there."""
+    if len(parts) == 1:
+        return parts[0]
     headers: dict[str, str] = {}
     for name in itertools.chain(*(part.columns for part in parts)):
-        headers.setdefault(cells.key(name), name)
+        headers.setdefault(key(name), name)
     columns = {}
     for name in headers.values():
         pieces = [
-            x.column(name) if x.find(name) else pa.chunked_array([pa.nulls(len(x), pa.float64())])
+            x.columns[found]
+            if (found := x.find(name))
+            else pa.chunked_array([pa.nulls(len(x), "f8")])
             for x in parts
         ]
         if len({piece.type for piece in pieces}) > 1:
@@ -168,55 +203,96 @@ def join(parts: Sequence[Rows]) -> Rows:
     return Rows(columns, tuple(part.sources[0] for part in parts), np.concatenate(origins))
 
 
-def _read_parquet(path: Path) -> pa.Table:
-    try:
-        return pyarrow.parquet.ParquetFile(path).read()
-    except (pa.ArrowException, OSError) as error:
-        raise ValueError(f"{path} cannot be read as Parquet ({error}). Copy it again.") from error
+def _read_text(path: Path, known: Collection[str], encoding: str | None) -> Rows:
+    table, header = _find_header(path, known, encoding)
+    width = len(header.cells)
+    if width == 1:  # Any other character can then be part of a text.
+        table = table._replace(separator="\N{INFORMATION SEPARATOR ONE}")
+    chunks, lines = [], list[int]()
+    for chunk in _chunks(table, header, lines):
+        block = pa.array(chunk, pa.large_string())
+        block = pc.if_else(pc.equal(block, ""), None, block)
+        by_column = np.arange(len(chunk)).reshape(-1, width).T
+        chunks.append([block.take(positions).cast(pa.string()) for positions in by_column])
+    columns = [pa.chunked_array([x[k] for x in chunks], pa.string()) for k in range(width)]
+    problems = {}
+    if UNCOMPUTED in table.content:
+        for name, column in zip(header.cells, columns, strict=True):
+            if pc.index(column, UNCOMPUTED).as_py() >= 0:
+                problems[key(name)] = f"The column {name} of {path} {UNCOMPUTED_ADVICE}"
+    source = Source(path, (), table.separator == ";", table.code_page, problems)
+    return _rows(source, header.cells, columns, lines)
 
 
-def _read_text(path: Path, known: Collection[str], by_cell: bool) -> tuple[Source, pa.Table, bool]:
-    sheets, keys = [x for x in tables.read(path) if x.head()], set(map(cells.key, known))
-    if not sheets:
+def _chunks(table: tables.Table, header: tables.Row, lines: list[int]) -> Iterator[list[str]]:
+    """Yields the cells of several rows at once, and appends the numbers of these rows to `lines`."""
+    width, chunk = len(header.cells), list[str]()
+    _check_size(table.path, 0, width)
+    for line, (row, _) in itertools.islice(enumerate(table.records(), 1), header.line, None):
+        if not any(map(str.strip, row)):
+            continue
+        if len(row) != width:
+            raise ValueError(
+                f"Row {line} of {table.path} has {len(row)} cells, but the header has {width}. Correct "
+                "or remove the row."
+            )
+        lines.append(line)
+        chunk += row
+        if len(chunk) >= max(_CHUNK_CELLS, 100 * width):
+            _check_size(table.path, len(lines), width)
+            yield chunk
+            chunk = []
+    _check_size(table.path, len(lines), width)
+    yield chunk
+
+
+def _find_header(
+    path: Path, known: Collection[str], encoding: str | None
+) -> tuple[tables.Table, tables.Row]:
+    heads = [(sheet, head) for sheet in tables.read(path, encoding) if (head := sheet.head())]
+    if not heads:
         raise ValueError(f"{path} is empty. Add its rows, or remove the file.")
-    found = []
-    for sheet in sheets:
-        headers = [row for row in sheet.head() if keys & set(map(cells.key, row.cells))]
+    found, keys = [], set(map(key, known))
+    for sheet, head in heads:
+        headers = [row for row in head if keys & set(map(key, row.cells))]
         # A title may be just the name of the label.
         headers.sort(key=lambda row: sum(map(bool, row.cells)) < 2)
         found += [(sheet, header) for header in headers[:1]]
     if not found:
-        head = [row.cells for row in sheets[0].head()]
-        raise ValueError(_no_column(path, next(iter(known)), head[tables.first_row(head)]))
+        first_rows = [row.cells for row in heads[0][1]]
+        names = first_rows[tables.first_row(first_rows)]
+        raise ValueError(_no_column(path, next(iter(known)), names, heads[0][0].code_page))
+    others = ([header for _, header in found if header is not pair[1]] for pair in found)
+    found = [x for x, y in zip(found, others, strict=True) if not _is_codebook(x[0], y)] or found
     if len(found) > 1:
         raise ValueError(
             f"{path} has such a table in the sheets {found[0][0].sheet} and {found[1][0].sheet}. Save "
             "each sheet that you need as a file of its own."
         )
-    table, header = found[0]
-    if not any(row.line > header.line for row in table.rows()):
-        raise ValueError(_no_rows(path))
-    names = [str(position) for position in range(len(header.cells))]
-    try:
-        parsed = table.columns(header.line + 1, names, texts=names)
-    except ValueError:
-        for row in table.rows():
-            if row.line > header.line and len(row.cells) != len(names):
-                raise ValueError(
-                    f"Row {row.line} of {path} has {len(row.cells)} cells, but the header has "
-                    f"{len(names)}. Correct or remove the row."
-                ) from None
-        raise
-    source = Source(path, table.sheet, header.line, (), by_cell and table.separator == ";")
-    has_decimal_commas = table.separator == ";" and cells.uses_decimal_commas(parsed.columns)
-    return source, parsed.rename_columns(header.cells), has_decimal_commas
+    return found[0]
 
 
-def _no_rows(path: Path) -> str:
-    return f"{path} has no rows below its header. Add them, or remove the file."
+def _is_codebook(sheet: tables.Table, headers: Sequence[tables.Row]) -> bool:
+    """Whether a sheet lists the columns of another one below each other."""
+    columns = itertools.zip_longest(*(row.cells for row in sheet.head()), fillvalue="")
+    listed = [set(map(key, column)) - {""} for column in columns] if headers else []
+    return any(len(x & set(map(key, row.cells))) > 1 for x in listed for row in headers)
 
 
-def _no_column(path: Path, name: str, names: Sequence[str]) -> str:
+def _check_size(path: Path, rows: int, columns: int) -> None:
+    if columns > limits.TABLE_COLUMNS:
+        raise ValueError(
+            f"{path} has {columns:,} columns, but the limit is {limits.TABLE_COLUMNS:,}. Remove some."
+        )
+    if rows * columns > limits.TABLE_CELLS:
+        raise ValueError(
+            f"{path} has more than the limit of {limits.TABLE_CELLS:,} cells. Remove rows or columns."
+        )
+
+
+def _no_column(path: Path, name: str, names: Sequence[str], code_page: str) -> str:
+    if code_page and not name.isascii():
+        return f"{path} has no column {name}, perhaps because it is not UTF-8. Save it as UTF-8."
     meant = nearest(name, dict.fromkeys(names, ""))
     hint = f"Did you mean {meant}?" if meant else f"Its columns are {', '.join(names)[:300]}."
     return f"{path} has no column {name}. {hint}"

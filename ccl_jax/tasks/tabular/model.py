@@ -1,30 +1,34 @@
 """The second stage of the preprocessing, and the model that follows it.
 
-The constants were tuned on four tables; see experiments/results/tables/README.md.
+experiments/results/tables/README.md tells how the constants were chosen.
 """
 
 import itertools
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import linen as nn
 
-from ccl_jax.tasks.tabular.preprocessing import Label, Preprocessing
+from ccl_jax.tasks.tabular.preprocessing import Label, Penalties, Preprocessing
 
 Inputs = Mapping[str, jax.Array]
 """The result of `encoding.inputs`."""
 
+LEARNING_RATE, USUAL_STEPS, HIDDEN_UNITS = 0.01, 300, 64
+INITIAL_SCALES = {"linear": 0.0, "first": 0.05, "second": 0.1, "last": 0.05}
+
 _LARGEST_SCORE = 3.0
-_HIDDEN_UNITS, _DROPOUT = 64, 0.4
 _SCALE_OF_BINS = 0.7
+# A slope then learns faster and costs less than the bins, which cannot continue a trend.
+_SCALE_OF_TREND = 3.0
 
 _RIDGE_OF_NUMBERS, _RIDGE_OF_CATEGORIES = 10.0, 4.0
 _RIDGE_OF_NETWORK, _LASSO_OF_COLUMNS, _MEDIUM_ROWS = 4.45e-4, 2.67e-3, 3000
 
-# With a schema; see experiments/results/privacy/shared_noise.md.
+# In a private run; see experiments/results/privacy/shared_noise.md.
 _CONSTANT_INPUT, _RATE_OF_CONSTANT = 0.3, 16.0
 _RATE_FOR_CLASSES, _RATE_FOR_NUMBERS = 15.0, 2.5
 
@@ -35,12 +39,14 @@ class Features(NamedTuple):
     Attributes:
       values: `[rows, features]`.
       columns: `[features]`, the position of each one's column; the numeric columns come first.
-      ridge: The penalty of their squared linear weights.
+      ridge: The usual penalty of their squared linear weights.
+      are_bins: Whether they are bins.
     """
 
     values: jax.Array
     columns: np.ndarray
     ridge: float
+    are_bins: bool = False
 
 
 @jax.numpy_rank_promotion("allow")
@@ -48,10 +54,9 @@ def features(preprocessing: Preprocessing, inputs: Inputs) -> list[Features]:
     """Returns the standard scores, the bins, the marks of missing values, and the one-hot categories."""
     found = []
     if numeric := preprocessing.numeric:
-        means = np.array([x.mean for x in numeric], np.float32)
-        deviations = np.array([x.deviation or 1 for x in numeric], np.float32)
+        means, deviations = _scales(preprocessing)
         values = jnp.where(inputs["missing"], means, inputs["numbers"])
-        largest = 1.0 if preprocessing.has_schema else _LARGEST_SCORE  # The bounds score -1 and 1.
+        largest = 1.0 if preprocessing.is_public else _LARGEST_SCORE  # The bounds score -1 and 1.
         scores = jnp.clip((values - means) / deviations, -largest, largest)
         found.append(Features(scores, np.arange(len(numeric)), _RIDGE_OF_NUMBERS))
         if bins := [(k, *x) for k, y in enumerate(numeric) for x in itertools.pairwise(y.edges)]:
@@ -60,7 +65,7 @@ def features(preprocessing: Preprocessing, inputs: Inputs) -> list[Features]:
             lows, widths = lows.astype(np.float32), (highs - lows).astype(np.float32)
             at_mean = np.clip((means[columns] - lows) / widths, 0, 1)
             ramps = jnp.clip((values[:, columns] - lows) / widths, 0, 1) - at_mean
-            found.append(Features(_SCALE_OF_BINS * ramps, columns, _RIDGE_OF_NUMBERS / 2))
+            found.append(Features(_SCALE_OF_BINS * ramps, columns, _RIDGE_OF_NUMBERS / 2, True))
         if (columns := np.flatnonzero([x.marks_missing for x in numeric])).size:
             marks = inputs["missing"][:, columns].astype(jnp.float32)
             found.append(Features(marks, columns, _RIDGE_OF_CATEGORIES))
@@ -72,46 +77,64 @@ def features(preprocessing: Preprocessing, inputs: Inputs) -> list[Features]:
     return found
 
 
+def _scales(preprocessing: Preprocessing) -> np.ndarray:
+    return np.array([(x.mean, x.deviation or 1) for x in preprocessing.numeric], np.float32).T
+
+
+@jax.numpy_rank_promotion("allow")
+def _with_trend(preprocessing: Preprocessing, inputs: Inputs, x: jax.Array) -> jax.Array:
+    """Replaces the clipped scores, which are the first features, by the whole ones."""
+    means, deviations = _scales(preprocessing)
+    scores = jnp.where(inputs["missing"], 0, (inputs["numbers"] - means) / deviations)
+    return jnp.concatenate([_SCALE_OF_TREND * scores, x[:, len(means) :]], axis=1)
+
+
 class Model(nn.Module):
-    """The sum of a linear model and a network with two hidden layers.
+    """The sum of an additive model and, unless validation has rejected it, a network.
 
-    Penalties replace early stopping. They switch off the network if the rows do not support it, and a
-    group lasso removes single columns from it.
-
-    The model returns `(hidden features, logits)`, or for regression `(hidden features, predictions)`.
+    The network has two hidden layers, from which a group lasso removes single columns. The model returns
+    `(hidden features, logits)`, or for regression `(hidden features, predictions)`. Without a network,
+    the features are the outputs of the linear layer.
     """
 
     preprocessing: Preprocessing
 
     @nn.compact
-    def __call__(self, inputs: Inputs, train: bool = False) -> tuple[jax.Array, jax.Array]:
-        label, kinds = self.preprocessing.label, features(self.preprocessing, inputs)
+    def __call__(
+        self, inputs: Inputs, train: bool = False, penalties: Penalties | None = None
+    ) -> tuple[jax.Array, jax.Array]:
+        """Applies the model. Other `penalties` than those of the preprocessing may be traced."""
+        fitted, penalties = self.preprocessing, penalties or self.preprocessing.penalties
+        label, kinds = fitted.label, features(fitted, inputs)
         size = len(label.classes) if len(label.classes) > 2 else 1
-        layers = {
-            "linear": nn.Dense(size, kernel_init=nn.initializers.zeros, name="linear"),
-            "first": nn.Dense(
-                _HIDDEN_UNITS, kernel_init=nn.initializers.normal(0.05), name="first"
-            ),
-            "second": nn.Dense(
-                _HIDDEN_UNITS, kernel_init=nn.initializers.normal(0.1), name="second"
-            ),
-            "last": nn.Dense(size, False, kernel_init=nn.initializers.normal(0.05), name="last"),
-        }
         x = jnp.concatenate([kind.values for kind in kinds], axis=1)
-        first = nn.Dropout(_DROPOUT, deterministic=not train)(nn.relu(layers["first"](x)))
-        hidden = jnp.concatenate([first, nn.relu(layers["second"](first))], axis=1)
-        outputs = layers["linear"](x) + layers["last"](hidden)
-        if train:
-            kernels = {name: layer.variables["params"]["kernel"] for name, layer in layers.items()}
-            outputs = _with_penalty(outputs, _penalty(kernels, kinds, self.preprocessing.rows))
-        return hidden, _predictions(label, outputs)
+        linear = _layer("linear", size)
+        has_trend = fitted.has_trend and fitted.numeric
+        hidden = outputs = linear(_with_trend(fitted, inputs, x) if has_trend else x)
+        penalty = _additive_penalty(linear, kinds, penalties) / fitted.rows
+        if penalties.network is not None:
+            first, second = _layer("first", HIDDEN_UNITS), _layer("second", HIDDEN_UNITS)
+            last = _layer("last", size, use_bias=False)
+            units = nn.relu(first(x))
+            if train:
+                kept = 1 - penalties.dropout
+                is_kept = jax.random.bernoulli(self.make_rng("dropout"), kept, units.shape)
+                units = jnp.where(is_kept, units / kept, 0)
+            hidden = jnp.concatenate([units, nn.relu(second(units))], axis=1)
+            outputs += last(hidden)
+            penalty += penalties.network * _network_penalty(
+                (first, second, last), kinds, fitted.rows
+            )
+        return hidden, _predictions(label, _with_penalty(outputs, penalty) if train else outputs)
 
 
 class LinearModel(Model):
-    """The model of a table with a schema. Under privacy, each further weight would add noise."""
+    """The model of a private run, in which each further weight would add noise."""
 
     @nn.compact
-    def __call__(self, inputs: Inputs, train: bool = False) -> tuple[jax.Array, jax.Array]:
+    def __call__(
+        self, inputs: Inputs, train: bool = False, penalties: Penalties | None = None
+    ) -> tuple[jax.Array, jax.Array]:
         label, kinds = self.preprocessing.label, features(self.preprocessing, inputs)
         size = len(label.classes) if len(label.classes) > 2 else 1
         # Rows have a norm of about 1, so that the default clipping hardly biases the probabilities.
@@ -130,6 +153,11 @@ class LinearModel(Model):
         return x, _predictions(label, linear(x) + rest)
 
 
+def squared_error(deviation: float, outputs: tuple[Any, Any], targets: jax.Array) -> jax.Array:
+    """The loss of a regression, in standard deviations of the label."""
+    return ((outputs[1] - targets) / deviation) ** 2
+
+
 def _predictions(label: Label, outputs: jax.Array) -> jax.Array:
     if not label.classes:
         return label.mean + label.deviation * outputs[:, 0]
@@ -138,16 +166,34 @@ def _predictions(label: Label, outputs: jax.Array) -> jax.Array:
     return outputs
 
 
-def _penalty(kernels: Mapping[str, jax.Array], kinds: list[Features], rows: int) -> jax.Array:
-    squares = {name: jnp.square(kernel).sum(axis=1) for name, kernel in kernels.items()}
-    ridges = np.concatenate([np.full(len(x.columns), x.ridge, np.float32) for x in kinds])
+def _layer(name: str, size: int, use_bias: bool = True) -> nn.Dense:
+    scale = INITIAL_SCALES[name]
+    init = nn.initializers.normal(scale) if scale else nn.initializers.zeros
+    return nn.Dense(size, use_bias, kernel_init=init, name=name)
+
+
+def _squares(layer: nn.Dense) -> jax.Array:
+    """Returns the squared norm of the weights of each input."""
+    return jnp.square(layer.variables["params"]["kernel"]).sum(axis=1)
+
+
+def _additive_penalty(layer: nn.Dense, kinds: list[Features], penalties: Penalties) -> jax.Array:
+    ridges = [
+        jnp.full(len(x.columns), x.ridge * (penalties.bins if x.are_bins else penalties.linear))
+        for x in kinds
+    ]
+    return jnp.concatenate(ridges).astype(jnp.float32) @ _squares(layer)
+
+
+def _network_penalty(layers: Sequence[nn.Dense], kinds: list[Features], rows: int) -> jax.Array:
     columns = np.concatenate([x.columns for x in kinds])
-    by_column = jax.ops.segment_sum(squares["first"], columns, int(columns.max()) + 1)
-    ridge = squares["first"].sum() + squares["second"].sum() + squares["last"].sum()
-    of_network = _RIDGE_OF_NETWORK * ridge + _LASSO_OF_COLUMNS * jnp.sqrt(by_column + 1e-8).sum()
+    by_column = jax.ops.segment_sum(_squares(layers[0]), columns, int(columns.max()) + 1)
+    ridge = sum(_squares(layer).sum() for layer in layers)
     # A lasso must follow the noise of the gradient. Small tables need even more, to stay nearly linear.
     strength = (_MEDIUM_ROWS / rows) ** (0.5 if rows > _MEDIUM_ROWS else 0.9)
-    return ridges @ squares["linear"] / rows + strength * of_network
+    return strength * (
+        _RIDGE_OF_NETWORK * ridge + _LASSO_OF_COLUMNS * jnp.sqrt(by_column + 1e-8).sum()
+    )
 
 
 @jax.custom_vjp

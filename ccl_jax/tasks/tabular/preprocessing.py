@@ -2,17 +2,13 @@
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 
-SCHEMA_EXAMPLE = """A schema is a TOML file with a line for the label and for each input, for example:
+from ccl_jax.tasks.tabular.schema import Column, Schema, key, with_tuples
 
-  disease = ["no", "yes"]
-  age = { min = 18, max = 100 }
-  "blood group" = ["A", "B", "AB", "O"]
-
-Take the bounds and categories from general knowledge, not from the rows."""
+_PUBLIC_BINS = 8
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,10 +29,6 @@ class Numeric:
     edges: tuple[float, ...]
     marks_missing: bool
 
-    def is_beyond_edges(self, values: np.ndarray) -> np.ndarray:
-        """Returns which float32 values are outside the outer edges, which are a schema's bounds."""
-        return (values < np.float32(self.edges[0])) | (values > np.float32(self.edges[-1]))
-
 
 @dataclasses.dataclass(frozen=True)
 class Categorical:
@@ -44,7 +36,7 @@ class Categorical:
 
     Attributes:
       name: Its header.
-      categories: The `cells.key` of each category; "" stands for a missing value.
+      categories: The name of each category; "" stands for a missing value.
     """
 
     name: str
@@ -67,6 +59,27 @@ class Label:
     mean: float = 0.0
     deviation: float = 1.0
 
+    @property
+    def column(self) -> Column:
+        """The label as a schema without other spellings would declare it."""
+        return Column(self.name, tuple((name,) for name in self.classes))
+
+
+class Penalties(NamedTuple):
+    """The factors of the model's usual penalties.
+
+    Attributes:
+      linear: On the weights of the numbers and the categories.
+      bins: On the weights of the bins, which bend the effect of a number.
+      network: On the network; None if the model has none.
+      dropout: The share of the network's first units that each step drops.
+    """
+
+    linear: float = 1.0
+    bins: float = 1.0
+    network: float | None = 1.0
+    dropout: float = 0.4
+
 
 @dataclasses.dataclass(frozen=True)
 class Preprocessing:
@@ -76,31 +89,76 @@ class Preprocessing:
       label: The label.
       numeric: The columns of the inputs "numbers" and "missing", in their order.
       categorical: The columns of the input "categories", in their order.
-      unused: The reason for each other column.
-      identifier: The column that identifies a row or a patient, if there is one.
       rows: The number of training rows of all sites.
-      has_schema: Whether everything comes from a schema. Each mean is then the middle of the bounds,
-        each deviation is half their distance, and the bins divide them evenly.
+      schema: The declared columns. The model omits numbers that are constant or nearly always missing.
+      identifier: The column that `predict` copies to its output, if there is one.
+      is_public: Whether everything comes from the schema, as privacy requires. Each mean is then the
+        middle of the bounds, each deviation is half their distance, and the bins divide them evenly.
+      penalties: The regularisation of the model.
+      steps: The length of training that was best on validation rows.
+      has_trend: Whether the additive part continues linearly far from the mean.
     """
 
     label: Label
     numeric: tuple[Numeric, ...]
     categorical: tuple[Categorical, ...]
-    unused: dict[str, str] = dataclasses.field(hash=False)
-    identifier: str | None
     rows: int
-    has_schema: bool = False
+    schema: Schema = dataclasses.field(hash=False)
+    identifier: str | None = None
+    is_public: bool = False
+    penalties: Penalties = dataclasses.field(default_factory=Penalties)
+    steps: int | None = None
+    has_trend: bool = False
+
+    @classmethod
+    def public(cls, schema: Schema) -> Self:
+        """Returns the preprocessing that depends on no row."""
+
+        def scale(column: Column) -> tuple[float, float]:
+            low, high = column.bounds
+            return (low + high) / 2, (high - low) / 2
+
+        numeric = []
+        for column in (x for x in schema.inputs if not x.categories):
+            edges = tuple(np.linspace(*column.bounds, _PUBLIC_BINS + 1).tolist())
+            numeric.append(Numeric(column.name, *scale(column), edges, marks_missing=True))
+        label = Label(schema.label.name, schema.label.names)
+        if not label.classes:
+            label = Label(label.name, (), *scale(schema.label))
+        return cls(label, tuple(numeric), categorical_of(schema), 0, schema, is_public=True)
+
+    @property
+    def has_network(self) -> bool:
+        """Whether the model has a network besides its additive part."""
+        return self.penalties.network is not None
 
     @property
     def input_names(self) -> list[str]:
         """The headers of the numeric and the categorical columns."""
         return [x.name for x in self.numeric] + [x.name for x in self.categorical]
 
+    def spellings(self, column: Categorical) -> list[tuple[str, ...]]:
+        """Returns the texts of each of a column's `categories`."""
+        declared = {x[0]: x for x in self.schema.columns[key(column.name)].categories}
+        return [declared.get(name, (name,)) for name in column.categories]
+
     @property
     def layout(self) -> tuple[object, ...]:
         """What each weight of the model stands for. It excludes the statistics."""
         numeric = [(x.name, len(x.edges), x.marks_missing) for x in self.numeric]
-        return self.label.classes, numeric, self.categorical, self.has_schema
+        categorical = [(x.name, *map(key, x.categories)) for x in self.categorical]
+        return self.label.classes, numeric, categorical, self.is_public, self.has_network
+
+    def follows(self, schema: Schema) -> bool:
+        """Whether a file still has the schema with which a run began."""
+        if not self.is_public:
+            return schema == self.schema
+        public = self.public(schema)  # Earlier runs have stored only this result of their schema.
+        return (public.layout, public.numeric, public.label) == (
+            self.layout,
+            self.numeric,
+            self.label,
+        )
 
     def to_json(self) -> dict[str, Any]:
         """Returns the value as dictionaries, sequences, strings and numbers."""
@@ -108,17 +166,29 @@ class Preprocessing:
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Self:
-        """The inverse of `to_json`."""
+        """The inverse of `to_json`. It also reads the value in earlier runs and their exports."""
+        fields = with_tuples(stored)
+        label = Label(**fields.pop("label"))
+        numeric = tuple(Numeric(**column) for column in fields.pop("numeric"))
+        categorical = tuple(Categorical(**column) for column in fields.pop("categorical"))
+        if "schema" in fields:
+            fields["schema"] = Schema.from_json(fields["schema"])
+            fields["penalties"] = Penalties(*fields["penalties"])
+            return cls(label, numeric, categorical, **fields)
+        # Up to format 11, no schema was stored, and a column could have any other categories.
+        is_public = fields.get("has_schema", False)
+        inputs = [
+            Column(x.name, bounds=(x.edges[0], x.edges[-1])) if is_public else Column(x.name)
+            for x in numeric
+        ]
+        for x in categorical:
+            inputs.append(Column(x.name, tuple((y,) for y in x.categories if y), others=1))
+        schema = Schema(label.column, tuple(inputs))
         return cls(
-            Label(**_with_tuples(stored["label"])),
-            tuple(Numeric(**_with_tuples(column)) for column in stored["numeric"]),
-            tuple(Categorical(**_with_tuples(column)) for column in stored["categorical"]),
-            dict(stored["unused"]),
-            stored["identifier"],
-            stored["rows"],
-            stored.get("has_schema", False),
+            label, numeric, categorical, fields["rows"], schema, fields["identifier"], is_public
         )
 
 
-def _with_tuples(fields: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: tuple(x) if isinstance(x, list) else x for name, x in fields.items()}
+def categorical_of(schema: Schema) -> tuple[Categorical, ...]:
+    """Returns the inputs that have categories."""
+    return tuple(Categorical(x.name, ("", *x.names)) for x in schema.inputs if x.categories)

@@ -84,10 +84,7 @@ def _check_formulas(path: pathlib.Path, rows: Rows, layout: Layout) -> None:
             column_names.is_file(name) or name.lower() in selected or column_names.has_role(name)
         )
         if is_used and spreadsheets.UNCOMPUTED in cells:
-            raise ValueError(
-                f"The column {name} of {path} has formulas whose results are not stored. Open the "
-                "file in a spreadsheet program, recalculate it and save it."
-            )
+            raise ValueError(f"The column {name} of {path} {spreadsheets.UNCOMPUTED_ADVICE}")
 
 
 def _read_lines(content: str, names_image: Callable[[str], bool]) -> Rows:

@@ -85,6 +85,16 @@ class TaskPredictor(Predictor):
         of_arrays = self.columns_by_array()
         return list(dict.fromkeys(name for names in of_arrays for name in names))
 
+    @property
+    def schema(self) -> tabular.schema.Schema:
+        """The columns of numbers and categories that the model reads from a table."""
+        if self.table is not None:
+            return self.table.schema
+        column = tabular.schema.Column
+        numbers = [] if self.text else self.column_names
+        label = self.label.column if self.label else column("")
+        return tabular.schema.Schema(label, tuple(map(column, numbers)))
+
     def columns_by_array(self) -> list[list[str]]:
         """Returns the columns of each input array: those of a DataFrame, or the key of a vector."""
         names = [
@@ -103,15 +113,13 @@ class TaskPredictor(Predictor):
                 f"The inputs of the task {self.task.name} have no named columns, so a table cannot be "
                 "matched to them. Pass arrays or an npz file, or let the task return a DataFrame."
             )
-        rows, (shapes, form) = (
-            new_rows.read(table, self.column_names),
-            jax.tree.flatten(self.inputs),
-        )
+        rows = new_rows.read(table, self.column_names, self.schema)
+        shapes, form = jax.tree.flatten(self.inputs)
         arrays = []
         for names, like in zip(self.columns_by_array(), shapes, strict=True):
             columns = [new_rows.numbers(rows, name, like.dtype) for name in names]
             arrays.append(np.stack(columns, axis=1) if like.ndim == 2 else columns[0])
-        return jax.tree.unflatten(form, arrays), new_rows.identifiers(rows)
+        return jax.tree.unflatten(form, arrays), new_rows.identifiers(rows, self.schema)
 
     def table_outputs(
         self, run: LoadedRun, rows: Any, agent: int | None, check_scale: bool
@@ -150,7 +158,7 @@ class TaskPredictor(Predictor):
         if reads_tables and (is_path or is_frame):
             from ccl_jax.tasks.tabular import new_rows
 
-            rows = new_rows.read(inputs, self.column_names)
+            rows = new_rows.read(inputs, self.column_names, self.schema)
             outputs, notes = self.table_outputs(run, rows, agent, check_scale)
             for note in notes:
                 messages.warn(note)

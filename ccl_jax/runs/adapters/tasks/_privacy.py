@@ -13,7 +13,7 @@ def groups_to_protect(config: Config, dataset: TaskDataset) -> np.ndarray | None
     """Returns the groups of the training examples; None if there are none and none are required."""
     if config.dp_unit != privacy.PATIENT:
         return dataset.train.groups
-    if dataset.has_schema and not dataset.group:
+    if dataset.is_public and not dataset.group:
         raise ValueError(
             "--dp_unit=patient needs the patient of every row. Pass their column as --group_column."
         )
@@ -37,7 +37,7 @@ def terms(config: Config, dataset: TaskDataset, data: Data) -> privacy.Terms:
     has_group_column = bool(dataset.group) and config.dp_unit != IMAGE
     protects_groups = has_group_column or data.privacy.group_size is not None
     remarks = _of_preprocessing(dataset)
-    if dataset.has_schema:
+    if dataset.is_public:
         remarks.insert(0, _of_unit(dataset, protects_groups, data.is_simulated))
     if not data.is_simulated:
         remarks.append(UNLINKED_RECORDS)
@@ -61,7 +61,7 @@ def _of_unit(dataset: TaskDataset, protects_groups: bool, is_simulated: bool) ->
 
 
 def _of_preprocessing(dataset: TaskDataset) -> list[str]:
-    if dataset.has_schema:
+    if dataset.is_public:
         source = " comes from the schema, and" if dataset.is_table else ""
         return [f"The preprocessing{source} depends on no row."]
     if dataset.means:
@@ -82,7 +82,7 @@ def _gaps(dataset: TaskDataset) -> tuple[str, ...]:
         return (privacy.EXACT_SUMS,)
     if dataset.name == tasks.heart.OWN_SCALING:
         return ("each hospital scales its inputs with its own exact statistics",)
-    if dataset.has_schema or not dataset.preprocessing:
+    if dataset.is_public or not dataset.preprocessing:
         return ()
     if not noisy:
         return (privacy.STORED_STATISTICS,)

@@ -292,7 +292,7 @@ class TaskProblem(Problem):
         self.write_frozen(run)
 
     def write_task(self, run: Run) -> None:
-        """Writes task.json."""
+        """Writes task.json, and any schema that the task has drafted."""
         assert run.untrained is not None
         dataset = self.dataset
         content = task_file.TaskFile(
@@ -306,6 +306,8 @@ class TaskProblem(Problem):
             dataset.separates,
         )
         task_file.write(run.directory, content)
+        if dataset.draft is not None:
+            run.directory.write_text("schema.toml", dataset.draft)
 
     def write_frozen(self, run: Run) -> None:
         """Writes the frozen parameters, and the checksums of all frozen weights."""

@@ -8,7 +8,7 @@ import numpy as np
 
 from ccl_jax import tasks
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import stored_run
+from ccl_jax.runs.preparation import building, stored_run
 from ccl_jax.runs.storage import site_task_file, task_file
 from ccl_jax.runs.storage.directory import RunDirectory
 
@@ -18,21 +18,23 @@ PyTree = Any
 def read(config: Config, site: tasks.Site = tasks.Site()) -> tasks.TaskDataset:  # noqa: B008
     """Reads the examples of a run's task."""
     if config.resume and (stored := stored_run(config)):
-        site = continuing(config, stored, site)
+        site = continuing(stored, site)
+    if config.task == tasks.tabular.NAME and site.name is None:
+        building.request_devices(config)  # Its trial models start JAX.
     task, shows_progress = tasks.get(config.data_name), config.progress and not config.quiet
     settings = {name: getattr(config, name) for name in (*tasks.SETTINGS, *tasks.TEXT_SETTINGS)}
     files = (config.data_dir, config.download, config.mirror)
     return tasks.load(task, *files, shows_progress, site, **settings)
 
 
-def continuing(config: Config, directory: RunDirectory, site: tasks.Site) -> tasks.Site:
+def continuing(directory: RunDirectory, site: tasks.Site) -> tasks.Site:
     """Makes a task keep the preprocessing and the split with which the run in a directory has begun."""
     if (stored := task_file.read(directory)) is None:
         return site
-    # A schema is read again, so that a change of it is noticed.
-    preprocessing = None if config.schema else stored.preprocessing
     return site._replace(
-        preprocessing=preprocessing, has_sums=bool(stored.sums), separates=stored.separates_copies
+        preprocessing=stored.preprocessing,
+        has_sums=bool(stored.sums),
+        separates=stored.separates_copies,
     )
 
 
@@ -66,3 +68,11 @@ def with_choices(config: Config, dataset: tasks.TaskDataset, given: Collection[s
     if (length := dataset.task.length) is None or "epochs" in given:
         return config
     return config.replace(epochs=max(length.epochs, config.warmup_epochs))
+
+
+def with_own_length(config: Config) -> tuple[Config, tasks.TaskDataset]:
+    """Reads the examples, and takes the epochs from a run that continues, or else from the task."""
+    dataset = read(config)
+    if config.resume and (stored := stored_run(config)):
+        return config.replace(epochs=stored.read_json("config.json")["epochs"]), dataset
+    return with_choices(config, dataset, given=()), dataset
