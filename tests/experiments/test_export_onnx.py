@@ -181,14 +181,38 @@ def test_a_table_is_predicted_from_its_raw_columns(label, tmp_path, capsys):
     exec(capsys.readouterr().out.partition("this code:")[2], {})
     wards = ["Große Halle", " GROSSE  halle", "A+B (x)", "ab x", "2", "2.0", "20", "", "N/A", "icu"]
     new = hospital_table.patients(len(wards), 1).assign(ward=wards)
-    with pytest.warns(UserWarning, match="in 3 of 10 rows"):
-        expected = run.predict(new)
+    with pytest.warns(UserWarning, match="has 3 of 8 values other than"):
+        expected = run.predict(new, check_scale=False)
     session = onnxruntime.InferenceSession(run.directory / "export/consensus.onnx")
     types = {"tensor(float)": np.float32, "tensor(string)": object}
     columns = {x.name: new[x.name].to_numpy(types[x.type]) for x in session.get_inputs()}
     assert columns.keys() == {"age", "chol", "ward", "ill"} - {label}
     (found,) = session.run(["probabilities" if label == "ill" else "prediction"], columns)
     np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
+
+
+def test_a_table_is_exported_with_the_spellings_of_its_schema(tmp_path):
+    (tmp_path / "schema.toml").write_text("""
+        ill = ["no", "yes"]
+        gene = ["AA", ["Aa", "mixed"], "aa", "NA", 1.5]
+        probabilities = { min = 0, max = 9, missing = [99] }
+    """)
+    genes = ["AA", "Aa", "MIXED", "aa", "aA", "NA", "", "1.50"]
+    table = pd.DataFrame({"gene": genes, "probabilities": [1, 2, 99, 4, 5, np.nan, 7, 8]})
+    rows = pd.concat([table] * 10).assign(ill=["no", "yes"] * 40, patient_id=range(80))
+    rows.to_csv(tmp_path / "t.csv", index=False)
+    data = {"data_dir": str(tmp_path / "t.csv"), "schema": str(tmp_path / "schema.toml")}
+    config = ccl_jax.Config(
+        task="tabular", label_column="ill", agents=2, epochs=5, devices=1, **data
+    )
+    run = ccl_jax.train(
+        config.replace(workdir=str(tmp_path / "run"), quiet=True, figures=False)
+    ).run
+    with pytest.warns(UserWarning, match="'aA'"):
+        expected = run.predict(table)
+    feeds = {"gene": np.array(genes, object), "probabilities": np.float32(table.probabilities)}
+    session = onnxruntime.InferenceSession(export.export(run, "onnx"))
+    np.testing.assert_allclose(session.run(["probabilities_"], feeds)[0], expected, atol=1e-6)
 
 
 @pytest.mark.parametrize("has_columns", [True, False])

@@ -157,10 +157,10 @@ def _summary(
 ) -> str:
     """The counts are those of this site's rows."""
     label = fitted.label
-    kind = f"the classes {checks.listed(label.classes)}" if label.classes else "a number"
+    kind = f"has the classes {checks.listed(label.classes)}" if label.classes else "is a number"
     sentences = [
         f"{is_training.sum():,} rows are for training and {(~is_training).sum():,} for the test, "
-        f"the same in every run. The label {label.name} has {kind}."
+        f"the same in every run. The label {label.name} {kind}."
     ]
     if unlisted and drafted is None:
         sentences.append(f"These columns are not inputs in the schema: {checks.listed(unlisted)}.")

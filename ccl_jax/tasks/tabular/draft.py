@@ -207,7 +207,7 @@ def _input(table: _Table, name: str, column: cells.Cells) -> _Entry:
         if not _are_numbers_with_mistakes(filled):
             return _categories(table, name)
     if (bounds := _bounds(table, values)) is None:
-        return _Entry(None, f"constant, except in fewer than {FEWEST_PATIENTS} patients")
+        return _Entry(None, "constant, or too few patients have other values")
     return _Entry(bounds, "numbers")
 
 
@@ -308,8 +308,8 @@ def _central(values: np.ndarray, patients: np.ndarray, share: float) -> tuple[fl
     for rows in (order, order[::-1]):
         firsts = np.sort(np.unique(patients[rows], return_index=True)[1])
         rank = max(FEWEST_PATIENTS - 1, int(share * len(firsts)))
-        ends.append(values[rows[firsts[rank]]] if rank < len(firsts) else math.nan)
-    return min(ends), max(ends)
+        ends.append(values[rows[firsts[rank]]] if 2 * rank < len(firsts) else math.nan)
+    return ends[0], ends[1]
 
 
 def _line(name: str, entry: _Entry) -> str:

@@ -108,24 +108,29 @@ class Model(nn.Module):
         label, kinds = fitted.label, features(fitted, inputs)
         size = len(label.classes) if len(label.classes) > 2 else 1
         x = jnp.concatenate([kind.values for kind in kinds], axis=1)
-        linear = _layer("linear", size)
-        has_trend = fitted.has_trend and fitted.numeric
-        hidden = outputs = linear(_with_trend(fitted, inputs, x) if has_trend else x)
-        penalty = _additive_penalty(linear, kinds, penalties) / fitted.rows
+        linear, network = _layer("linear", size), list[nn.Dense]()
         if penalties.network is not None:
-            first, second = _layer("first", HIDDEN_UNITS), _layer("second", HIDDEN_UNITS)
-            last = _layer("last", size, use_bias=False)
-            units = nn.relu(first(x))
+            network = [_layer("first", HIDDEN_UNITS), _layer("second", HIDDEN_UNITS)]
+            network.append(_layer("last", size, use_bias=False))
+            units = nn.relu(network[0](x))
             if train:
                 kept = 1 - penalties.dropout
                 is_kept = jax.random.bernoulli(self.make_rng("dropout"), kept, units.shape)
                 units = jnp.where(is_kept, units / kept, 0)
-            hidden = jnp.concatenate([units, nn.relu(second(units))], axis=1)
-            outputs += last(hidden)
-            penalty += penalties.network * _network_penalty(
-                (first, second, last), kinds, fitted.rows
-            )
-        return hidden, _predictions(label, _with_penalty(outputs, penalty) if train else outputs)
+            hidden = jnp.concatenate([units, nn.relu(network[1](units))], axis=1)
+        outputs = linear(
+            _with_trend(fitted, inputs, x) if fitted.has_trend and fitted.numeric else x
+        )
+        if network:
+            outputs += network[2](hidden)
+        else:
+            hidden = outputs
+        if train:
+            penalty = _additive_penalty(linear, kinds, penalties) / fitted.rows
+            if penalties.network is not None:
+                penalty += penalties.network * _network_penalty(network, kinds, fitted.rows)
+            outputs = _with_penalty(outputs, penalty)
+        return hidden, _predictions(label, outputs)
 
 
 class LinearModel(Model):
