@@ -32,6 +32,7 @@ _FOLDS, _REPEATS, _SMALL_ROWS = 5, 3, 2500
 # Trials need enough rows to be informative, and few enough weights to be quick.
 _FEWEST_ROWS, _MOST_WEIGHTS = 200, 150_000
 _LARGE_ROWS = 20_000
+_LARGEST_GAIN, _BALANCED_FEATURES = 3.0, 1000
 # A simulation with more sites unites some, to save time.
 _MOST_TRAINERS = 8
 _ROWS_AT_ONCE, _MOST_VALIDATION_ROWS = 512, 10_000
@@ -58,10 +59,12 @@ def choose(
       examples: The inputs and the targets of all rows.
       contents: The keys of their copies.
     """
-    fitted = dataclasses.replace(fitted, has_trend=not fitted.label.classes)
     features = sum(len(x.edges) + 1 for x in fitted.numeric)
     features += sum(len(x.categories) for x in fitted.categorical)
     classes = len(fitted.label.classes)
+    # Adam moves every weight equally fast, which is too slow for few features and too fast for many.
+    gain = round(min(_LARGEST_GAIN, (_BALANCED_FEATURES / features) ** 0.5), 2)
+    fitted = dataclasses.replace(fitted, gain=gain, has_trend=not classes)
     weights = (features + 2 * model.HIDDEN_UNITS) * (model.HIDDEN_UNITS + classes)
     if fitted.rows < _FEWEST_ROWS or weights > _MOST_WEIGHTS or sites.place.is_check:
         family = _WITH_NETWORK if fitted.rows >= max(_FEWEST_ROWS, features) else _ADDITIVE

@@ -121,12 +121,14 @@ class Model(nn.Module):
         outputs = linear(
             _with_trend(fitted, inputs, x) if fitted.has_trend and fitted.numeric else x
         )
+        if fitted.gain != 1:
+            outputs *= fitted.gain
         if network:
             outputs += network[2](hidden)
         else:
             hidden = outputs
         if train:
-            penalty = _additive_penalty(linear, kinds, penalties) / fitted.rows
+            penalty = fitted.gain**2 * _additive_penalty(linear, kinds, penalties) / fitted.rows
             if penalties.network is not None:
                 penalty += penalties.network * _network_penalty(network, kinds, fitted.rows)
             outputs = _with_penalty(outputs, penalty)

@@ -96,6 +96,7 @@ class Preprocessing:
         middle of the bounds, each deviation is half their distance, and the bins divide them evenly.
       penalties: The regularisation of the model.
       steps: The length of training that was best on validation rows.
+      gain: The factor of the additive part's outputs, which determines how fast it learns.
       has_trend: Whether the additive part continues linearly far from the mean.
     """
 
@@ -108,6 +109,7 @@ class Preprocessing:
     is_public: bool = False
     penalties: Penalties = dataclasses.field(default_factory=Penalties)
     steps: int | None = None
+    gain: float = 1.0
     has_trend: bool = False
 
     @classmethod
@@ -147,7 +149,7 @@ class Preprocessing:
         """What each weight of the model stands for. It excludes the statistics."""
         numeric = [(x.name, len(x.edges), x.marks_missing) for x in self.numeric]
         categorical = [(x.name, *map(key, x.categories)) for x in self.categorical]
-        return self.label.classes, numeric, categorical, self.is_public, self.has_network
+        return self.label.classes, numeric, categorical, self.is_public, self.has_network, self.gain
 
     def follows(self, schema: Schema) -> bool:
         """Whether a file still has the schema with which a run began."""
