@@ -13,6 +13,7 @@ encoding        applies its first stage on the host: cells to numbers and catego
 model           applies its second stage in JAX, and predicts
 _examples       combines these steps
 new_rows        reads and checks the rows for which a trained model predicts
+texts           reads the rows of the task "text"
 _task           registers the task
 
 Only `schema`, `preprocessing`, `model` and `_task` are imported with the package, because the others

@@ -42,11 +42,12 @@ def read(
     if label_column is None and (class_names or train == finetuning.HEAD):
         flag = "--class_names" if class_names else f"--train={train}"
         raise ValueError(f"{flag} applies only to a classifier. Remove it, or pass --label_column.")
-    from ccl_jax.tasks.text import _rows, checkpoint, examples
+    from ccl_jax.tasks.tabular import texts
+    from ccl_jax.tasks.text import checkpoint, examples
 
     length, is_private = checkpoint.checked_length(model, max_length), dp_epsilon is not None
-    columns = _rows.Columns(text_column, label_column, site_column, group_column, class_names)
-    table = _rows.read(data_dir, place, sum_over_sites, columns, is_private)
+    columns = texts.Columns(text_column, label_column, site_column, group_column, class_names)
+    table = texts.read(data_dir, place, sum_over_sites, columns, is_private)
     return examples.prepare(Setup(text_column, length, table.label, model), table, is_private)
 
 

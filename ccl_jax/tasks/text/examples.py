@@ -5,15 +5,15 @@ import dataclasses
 import numpy as np
 
 from ccl_jax.tasks._definition import PreparedData
-from ccl_jax.tasks.tabular import encoding
+from ccl_jax.tasks.tabular import encoding, texts
 from ccl_jax.tasks.tabular.files import Rows
-from ccl_jax.tasks.text import _rows, checkpoint
+from ccl_jax.tasks.text import checkpoint
 from ccl_jax.tasks.text._setup import Setup
 
 _TEXTS_AT_ONCE = 4096
 
 
-def prepare(setup: Setup, table: _rows.Texts, is_private: bool) -> PreparedData:
+def prepare(setup: Setup, table: texts.Texts, is_private: bool) -> PreparedData:
     """Returns all rows as training examples, of which the run holds out its test examples."""
     inputs, notes = tokenize(setup, table.rows)
     if 2 * (longest := inputs["attention_mask"].sum(axis=1).max()) <= setup.max_length:
@@ -31,7 +31,7 @@ def prepare(setup: Setup, table: _rows.Texts, is_private: bool) -> PreparedData:
 
 def tokenize(setup: Setup, rows: Rows) -> tuple[dict[str, np.ndarray], list[str]]:
     """Returns the inputs of the model, and a note if texts are truncated."""
-    tokenizer, strings = checkpoint.load_tokenizer(setup.model), _rows.of(rows, setup.column)
+    tokenizer, strings = checkpoint.load_tokenizer(setup.model), texts.of(rows, setup.column)
     end = "" if setup.label else tokenizer.eos_token or ""  # A language model learns when to stop.
     shape, lengths = (len(rows), setup.max_length), np.zeros(len(rows), int)
     inputs = {name: np.empty(shape, np.int32) for name in ("input_ids", "attention_mask")}
