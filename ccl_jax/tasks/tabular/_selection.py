@@ -26,9 +26,9 @@ _ADDITIVE = tuple(Penalties(*x, network=None) for x in [(1, 1), (1, 10), (0.1, 0
 _WITH_NETWORK = (Penalties(), Penalties(network=0.3, dropout=0.3))
 # A network, and each further round, must lower the loss by these shares.
 _COST_OF_NETWORK, _COST_OF_ROUND = 0.01, 0.001
-_STEPS_PER_ROUND, _MOST_ROUNDS, _PATIENCE = 100, 12, 2
+_STEPS_PER_ROUND, _MOST_ROUNDS, _PATIENCE = 100, 12, 3
 # A fifth of the rows is held out. Small tables repeat this with other fifths.
-_FOLDS, _REPEATS, _SMALL_ROWS = 5, 3, 2500
+_FOLDS, _REPEATS, _SMALL_ROWS = 5, 3, 6000
 # Trials need enough rows to be informative, and few enough weights to be quick.
 _FEWEST_ROWS, _MOST_WEIGHTS = 200, 150_000
 _LARGE_ROWS = 20_000
