@@ -76,6 +76,13 @@ def test_no_patient_shows_in_a_draft(draft):
     assert found["job"] == {"categories": ["cook", "farmer"], "others": 0.1}
 
 
+@pytest.mark.parametrize("form", ["{:,}.50", "{} mg/dL"])
+def test_a_column_of_formatted_numbers_is_refused_and_not_dropped(form, tmp_path):
+    table = patients().assign(dose=[form.format(1000 + k) for k in range(120)])
+    with pytest.raises(ValueError, match=r"column dose has .* plain numbers"):
+        read(saved(table, tmp_path / "t.csv"))
+
+
 def test_a_draft_replaces_no_file(draft, tmp_path, capsys):
     draft(patients())
     flags = [f"--data_dir={tmp_path}/t.csv", f"--output={tmp_path}/schema.toml"]

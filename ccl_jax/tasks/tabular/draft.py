@@ -25,7 +25,9 @@ _MOST_CATEGORIES = 30
 # Up to this many different numbers can be codes, such as classes or the stages 1, 2 and 2a.
 _MOST_CODES = 10
 _DATE = r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/. ](\d\d?|[A-Za-z]{3,9})[-/. ](\d\d|\d{4}))([ T].*)?$"
-_LIKE_NUMBER = r"^[<>≤≥=~$€£ ]*[-+−]?[\d.,' ]*\d([eE][-+]?\d+)? ?[%$€£]?$"
+_LIKE_NUMBER = r"^[<>≤≥=~$€£ ]*[-+−]?[\d.,'\pZ]*\d([eE][-+]?\d+)?(\pZ?[%$€£]|\pZ[\pL/°]{1,6})?$"
+
+_UNKNOWN_BOUNDS = "{ min = -1e9, max = 1e9 }"
 
 _PREFACE = """\
 # A draft from the rows. Check every line, and then set schema.reviewed = true.
@@ -147,7 +149,7 @@ def _label(table: _Table, name: str, given: Choices, fewest: int, doubts: list[s
     if given.regression or (is_mostly_numbers and len(different) > most):
         if given.regression is False:
             raise ValueError(f"The column {name} has numbers. List its classes in --class_names.")
-        bounds = _bounds(table, values) or "{ min = 0, max = 1 }"
+        bounds = _bounds(table, values) or _UNKNOWN_BOUNDS
         return _Entry(bounds, "the label, a number (regression)")
 
     texts, codes = united(column)
@@ -206,6 +208,8 @@ def _input(table: _Table, name: str, column: cells.Cells) -> _Entry:
             return _Entry(None, "dates")
         if not _are_numbers_with_mistakes(filled):
             return _categories(table, name)
+        bounds = _bounds(table, values) or _UNKNOWN_BOUNDS
+        return _Entry(bounds, "numbers, but some cells need to be corrected")
     if (bounds := _bounds(table, values)) is None:
         return _Entry(None, "constant, or too few patients have other values")
     return _Entry(bounds, "numbers")
