@@ -114,6 +114,7 @@ class Table(NamedTuple):
             for cells in reader(lines()):
                 if len(of_row) > 1:  # A stray quotation mark must not swallow the following rows.
                     list(reader(of_row, strict=True))
+                    self._check_one_row(of_row, len(cells))
                 yield cells, end
                 start = end
                 of_row.clear()
@@ -128,6 +129,18 @@ class Table(NamedTuple):
                 f"{self.path} has an unclosed quotation mark in the row {row}. Add the closing "
                 "quotation mark. If the mark belongs to the text, double it, and quote the whole cell."
             ) from None
+
+    def _check_one_row(self, lines: list[str], width: int) -> None:
+        """Refuses a quoted cell if each of its lines also has the form of a whole row."""
+        # In prose, a space follows a comma.
+        separators = re.compile(f"{re.escape(self.separator)}(?! )")
+        counts = {len(separators.findall(line)) for line in lines if line.strip()}
+        if width > 1 and counts == {width - 1} and not self.sheet:
+            raise ValueError(
+                f"{self.path} has quotation marks that join {len(lines):,} lines into one row, from "
+                f"{lines[0].strip()[:200]} on. If the lines are rows, remove these marks. Otherwise, "
+                "save the table as a workbook."
+            )
 
 
 class _Encoded(io.RawIOBase):

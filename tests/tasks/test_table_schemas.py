@@ -1,5 +1,6 @@
 """Drafts of schemas, and what a schema declares."""
 
+import re
 import tomllib
 
 import numpy as np
@@ -38,6 +39,7 @@ def test_a_draft_lists_inputs_and_gives_a_reason_for_every_other_column(draft):
         "subject": np.array(["art", "maths"])[rows % 2],
         "genotype": np.array(["AA", "Aa", "aa"])[rows % 3],
         "grade": np.array(["-", "+", "++"])[rows // 40],
+        "tick": np.where(rows % 2, "1", ""),
         'odd "name"\n# x': rows % 5,
     }
     others = {
@@ -48,6 +50,8 @@ def test_a_draft_lists_inputs_and_gives_a_reason_for_every_other_column(draft):
         "first_name": np.array(["Ylva", "Zora", "Quil"])[rows % 3],
         "phone": rng.integers(10**6, 10**7, 120),
         "same": 3,
+        "day": 20200301 + rows % 28,
+        "who": [f"{x} Novak" for x in ("Ada", "Eva", "Ida", "Mia", "Uma", "Zoe")] * 20,
     }
     text = draft(patients().assign(**inputs, **others))
     found = tomllib.loads(text)
@@ -60,7 +64,7 @@ def test_a_draft_lists_inputs_and_gives_a_reason_for_every_other_column(draft):
     }
     assert (found["genotype"], found["grade"]) == (["AA", "Aa", "aa"], ["+", "++", "-"])
     assert all(f"# {name} is left out: " in text for name in others)
-    assert "Muster" not in text and "Ylva" not in text
+    assert not re.search("Muster|Ylva|Novak", text)
 
 
 def test_no_patient_shows_in_a_draft(draft):
@@ -121,6 +125,29 @@ def test_a_column_that_may_identify_patients_needs_a_declaration(values, tmp_pat
         read(path)
     assert read(path, group_column="fall")[0].train.groups is not None
     assert read(path, group_column="none")[0].train.groups is None
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("chart", np.arange(25) * 7),
+        ("eid", np.arange(25) * 1237 + 4_000_001),
+        ("discharge_id", np.arange(25)),
+        ("who", [f"Anna Me{'i' * k}er" for k in range(25)]),
+    ],
+)
+def test_patients_are_noticed_although_all_inputs_vary(name, values, tmp_path):
+    rng = np.random.default_rng(0)
+    labels = rng.integers(2, size=25).repeat(6) if name == "chart" else rng.integers(2, size=150)
+    table = pd.DataFrame({name: np.repeat(values, 6), "pulse": rng.normal(size=150), "ill": labels})
+    with pytest.raises(ValueError, match=f"--group_column={name}"):
+        read(saved(table, tmp_path / "t.csv"))
+
+
+def test_the_bounds_of_a_few_values_are_coarse(draft):
+    values = [1.1, 2.5, 3.2, 4, 45.3, 45.4, 90, 100, 200, 300]
+    found = tomllib.loads(draft(patients().assign(psa=values + [np.nan] * 110)))
+    assert found["psa"] == {"min": 20, "max": 100}
 
 
 def test_a_number_with_derived_columns_is_no_identifier(tmp_path):

@@ -166,6 +166,16 @@ def test_a_bad_shape_is_located(old, new, message, tmp_path):
         read(tmp_path / "t.csv")
 
 
+@pytest.mark.parametrize("marks", [('"', '"'), ('"feels dizzy', "5'11\"")])
+def test_stray_quotation_marks_swallow_no_rows(marks, tmp_path):
+    lines = patients().assign(note="ok").to_csv(index=False).splitlines()
+    for row, mark in zip((10, 50), marks, strict=True):
+        lines[row] = lines[row].removesuffix("ok") + mark
+    (tmp_path / "t.csv").write_text("\n".join(lines))
+    with pytest.raises(ValueError, match="join 41 lines into one row, from p009"):
+        read(tmp_path / "t.csv")
+
+
 def test_the_rows_of_a_patient_stay_on_one_side(tmp_path):
     table = patients().assign(age=np.arange(120) // 4 * 3, patient_id=np.arange(120) // 4 + 500)
     dataset, _ = read(saved(table, tmp_path / "t.csv"))

@@ -37,7 +37,7 @@ _PERSONAL = (
     "(patient|pat|pt|doctor|physician|contact|home|work)?"
     "((first|last|middle|given|family|full|maiden|sur|fore|nick|vor|nach|f|l)?name|initials"
     "|nom|prénom|prenom|nombre|apellidos?|(tele|cell)?(phone|fon)(no|number)?|tel|mobile|e?mail"
-    "|(street|email)?address|street|ssn|dob|dateofbirth|birthda(te|y))"
+    "|(street|email)?address|street|zip(code)?|post(al)?code|ssn|dob|dateofbirth|birthda(te|y))"
 )
 _FILE_WORDS = {"file", "filename", "filepath", "path", "image", "img", "photo", "picture", "sop"}
 _METADATA_WORDS = {

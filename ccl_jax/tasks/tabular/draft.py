@@ -16,17 +16,18 @@ import numpy as np
 from ccl_jax._core import limits
 from ccl_jax.tasks._reading import Site
 from ccl_jax.tasks.tabular import _identifiers, _sites, cells, checks, files
+from ccl_jax.tasks.tabular._identifiers import COMPACT_DATE, MOST_CATEGORIES
 from ccl_jax.tasks.tabular.files import Rows
 from ccl_jax.tasks.tabular.schema import MISSING, key
 
 FEWEST_PATIENTS = 5
 
-_MOST_CATEGORIES = 30
 # Up to this many different numbers can be codes, such as classes or the stages 1, 2 and 2a.
 _MOST_CODES = 10
 _DATE = r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/. ](\d\d?|[A-Za-z]{3,9})[-/. ](\d\d|\d{4}))([ T].*)?$"
 _LIKE_NUMBER = r"^[<>≤≥=~$€£ ]*[-+−]?[\d.,'\pZ]*\d([eE][-+]?\d+)?(\pZ?[%$€£]|\pZ[\pL/°]{1,6})?$"
 
+_CODES_FOR_MISSING = {-9999, -999, -99, -9, 999, 9999, 99999}
 _UNKNOWN_BOUNDS = "{ min = -1e9, max = 1e9 }"
 
 _PREFACE = """\
@@ -210,8 +211,16 @@ def _input(table: _Table, name: str, column: cells.Cells) -> _Entry:
             return _categories(table, name)
         bounds = _bounds(table, values) or _UNKNOWN_BOUNDS
         return _Entry(bounds, "numbers, but some cells need to be corrected")
+    lowest, highest = np.nanmin(values), np.nanmax(values)
+    if lowest > 1e7 and cells.matches(filled, COMPACT_DATE).all():
+        return _Entry(None, "dates")
+    if lowest == highest:  # With empty cells, it is a tick box.
+        return _categories(table, name)
     if (bounds := _bounds(table, values)) is None:
         return _Entry(None, "constant, or too few patients have other values")
+    for code in {lowest, highest} & _CODES_FOR_MISSING:
+        if len(np.unique(table.patients[values == code])) >= max(FEWEST_PATIENTS, len(values) / 50):
+            return _Entry(bounds, f"numbers; if {code:g} means unknown, add missing = [{code:g}]")
     return _Entry(bounds, "numbers")
 
 
@@ -232,15 +241,15 @@ def _categories(table: _Table, name: str) -> _Entry:
     column = cells.as_text(table.rows.column(name), _words_for_missing(table, name))
     texts, codes = united(column)
     is_filled = np.array(texts) != ""
-    if is_filled.sum() > _MOST_CATEGORIES:
-        return _Entry(None, f"text with more than {_MOST_CATEGORIES} values, which could be names")
+    if is_filled.sum() > MOST_CATEGORIES:
+        return _Entry(None, f"text with more than {MOST_CATEGORIES} values, which could be names")
     is_listed = is_filled & (table.count_patients(codes, len(texts)) >= FEWEST_PATIENTS)
     is_listed &= [not re.fullmatch(checks.ERROR, text) for text in texts]
     if len(texts) == 1 or not is_listed.any():
         reason = "constant" if len(texts) == 1 else f"no value has {FEWEST_PATIENTS} patients"
         return _Entry(None, reason)
     listed = _array(sorted(np.array(texts)[is_listed].tolist(), key=order))
-    reason = "categories"
+    reason = "categories" + " in any case and spacing" * (len(texts) < len(column.unique()))
     sites = np.bincount(np.unique(table.sites * len(texts) + codes) % len(texts))
     if len(table.site_names) > 1 and (is_listed & (sites == 1)).any():
         reason += ", of which some occur at only one site"
@@ -296,7 +305,9 @@ def _bounds(table: _Table, values: np.ndarray) -> str | None:
         own = table.sites == site
         ends = _central(values[own], table.patients[own], share=0.25)
         low, high = np.nanmin([low, *ends]), np.nanmax([high, *ends])
-    margin = max((high - low) / 4, abs(high) / 1e4)
+    # Narrow bounds would show the values of the patients in the middle, above all if there are few.
+    is_few = len(np.unique(table.patients[~np.isnan(values)])) < 6 * FEWEST_PATIENTS
+    margin = max((high - low) / 4, max(abs(low), abs(high)) / (1 if is_few else 10))
     lowest = max(low - margin, low / 2) if low >= 0 else low - margin
     step = 10.0 ** math.floor(math.log10(2 * margin))
     # A lower bound above 0 can reveal a smaller unit.
