@@ -111,7 +111,8 @@ def train(
                 f"The task {config.task} has its own model. Remove the argument model."
             )
         config, objects = python_objects.collect(config, model, optimizer, schedule, topology)
-        dataset, has_objects = None, data is not None or bool(python_objects.placeholders(config))
+        dataset: Any = None
+        has_objects = data is not None or bool(python_objects.placeholders(config))
         if data is not None:
             config = in_memory.as_in_memory(config)
             dataset = in_memory.as_dataset(data, sources.separates_copies(config))

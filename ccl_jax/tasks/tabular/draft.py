@@ -209,8 +209,7 @@ def _input(table: _Table, name: str, column: cells.Cells) -> _Entry:
             return _Entry(None, "dates")
         if not _are_numbers_with_mistakes(filled):
             return _categories(table, name)
-        bounds = _bounds(table, values) or _UNKNOWN_BOUNDS
-        return _Entry(bounds, "numbers, but some cells need to be corrected")
+        return _Entry(_UNKNOWN_BOUNDS, "numbers, but some cells need to be corrected first")
     lowest, highest = np.nanmin(values), np.nanmax(values)
     if lowest > 1e7 and cells.matches(filled, COMPACT_DATE).all():
         return _Entry(None, "dates")
