@@ -423,7 +423,7 @@ def _orbax() -> "ocp.Checkpointer":
 @contextlib.contextmanager
 def _plain_path(folder: Path) -> Iterator[Path]:
     """Yields a link to a folder. Orbax loses arrays below a path with a backslash or brackets."""
-    with tempfile.TemporaryDirectory() as temporary:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
         link = Path(temporary, "checkpoint")
         link.symlink_to(folder.absolute())
         yield link
@@ -434,7 +434,10 @@ def save_tree(path: Path, tree: Any) -> None:
     import orbax.checkpoint as ocp
 
     try:
-        with tempfile.TemporaryDirectory(dir=path.parent, prefix=".partial") as partial:
+        # After a failure, orbax may still be writing. The error of a cleanup would hide the cause.
+        with tempfile.TemporaryDirectory(
+            dir=path.parent, prefix=".partial", ignore_cleanup_errors=True
+        ) as partial:
             with _quiet(), _orbax() as writer, _plain_path(Path(partial)) as place:
                 writer.save(place / "tree", args=ocp.args.StandardSave(tree))
             Path(partial, "tree").rename(path)

@@ -206,7 +206,7 @@ def test_the_tables_of_seeds_count_a_diverged_run_as_chance(tmp_path, capsys):
         summary = {"label": name, "seed": seed, "local_accuracy_mean": 0.75}
         result = Diverged("x") if (name, seed) == ("b", 1) else summary
         ended.append(sweep.Ended(config.replace(method_name=name, seed=seed), result))
-    sweep._show(config, RunDirectory(tmp_path), ended, ["a", "b"])
+    sweep._show(config, RunDirectory(tmp_path), ended)
     out = " ".join(capsys.readouterr().out.split())
     assert "b, seed 1 (diverged) 25.00%" in out and "b 2, 1 diverged 50.00 ± 35.36%" in out
     assert "b against a −25.00" in out and "count as chance accuracy" in out
