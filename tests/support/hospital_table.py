@@ -20,7 +20,7 @@ def patients(rows, seed=0):
 
 
 def train(folder, label="ill"):
-    patients(300).to_csv(folder / "train.csv", index=False)
+    patients(240).to_csv(folder / "train.csv", index=False)
     data = {"task": "tabular", "data_dir": str(folder / "train.csv"), "label_column": label}
     config = ccl_jax.Config(agents=2, epochs=3, devices=1, quiet=True, figures=False, **data)
     ccl_jax.train(config.replace(workdir=str(folder / "run")))

@@ -105,7 +105,7 @@ def test_a_schema_does_not_change_the_examples_or_the_model(draft, tmp_path):
 
 def stays(name, values):
     table = patients(60).drop(columns="patient_id").assign(**{name: values})
-    return table.loc[table.index.repeat(8)].assign(pulse=np.random.default_rng(0).normal(size=480))
+    return table.loc[table.index.repeat(4)].assign(pulse=np.random.default_rng(0).normal(size=240))
 
 
 @pytest.mark.parametrize("name", ["stay_id", "ID", "hadm_id"])
@@ -151,7 +151,7 @@ def test_the_bounds_of_a_few_values_are_coarse(draft):
 
 
 def test_a_number_with_derived_columns_is_no_identifier(tmp_path):
-    table = patients(300).drop(columns="patient_id").rename(columns={"age": "years"})
+    table = patients(240).drop(columns="patient_id").rename(columns={"age": "years"})
     table = table.assign(square=table.years**2, decade=table.years // 10)
     assert read(saved(table, tmp_path / "t.csv"))[1].schema.patient is None
 
@@ -178,7 +178,7 @@ def test_a_site_that_codes_the_label_otherwise_is_refused(tmp_path):
 
 
 def test_a_site_may_be_declared_to_have_another_scale(tmp_path):
-    table = patients(300).assign(site=["adults", "adults", "infants"] * 100)
+    table = patients(240).assign(site=["adults", "adults", "infants"] * 80)
     table.loc[table.site == "infants", "age"] //= 20
     text = 'schema.site = "site"\nage = { min = 0, max = 100 }'
     with pytest.raises(ValueError, match=r"age is typically .* differs_by_site"):
@@ -214,6 +214,8 @@ def test_unknown_categories_are_refused_unless_the_schema_allows_them(tmp_path):
     table = patients().assign(smoker=["no"] * 108 + ["Y"] * 12)
     with pytest.raises(ValueError, match="12 of 120 values other than no, yes: 'Y'"):
         declared(tmp_path, table, 'smoker = ["no", "yes"]')
+    with pytest.raises(ValueError, match=r"column sex .* do not fit: smoker"):
+        declared(tmp_path, table, 'smoker = ["no", "yes"]\nsex = ["woman", "man"]')
     inputs, _ = declared(tmp_path, table, 'smoker = { categories = ["no", "yes"], others = 0.1 }')
     assert (inputs["categories"] < 0).sum() == 12
 

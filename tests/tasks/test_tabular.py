@@ -64,7 +64,7 @@ def test_statistics_are_those_of_the_training_rows(tmp_path):
 
 
 def test_a_missing_number_becomes_the_mean_and_is_marked(tmp_path):
-    dataset, fitted = read(saved(patients(400), tmp_path / "t.csv"))
+    dataset, fitted = read(saved(patients(240), tmp_path / "t.csv"))
     inputs, _ = dataset.train.take(np.arange(dataset.train.size))
     missing = np.asarray(inputs["missing"][:, 1])
     assert 0 < missing.sum() < len(missing)

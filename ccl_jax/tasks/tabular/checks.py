@@ -34,17 +34,21 @@ def check(
       fix: The advice if the values are right; None to refuse only values that cannot be read.
       clips: Whether the model clips numbers to their bounds.
     """
-    notes = []
+    notes, refusals = [], {}
     for column in columns:
         is_outside, is_often = (_unknown if column.categories else _beyond)(rows, column, parts)
         if fix is not None and is_often.any():
             part = parts == is_often.argmax()
             problem = _describe(rows.select(part), column, is_outside[part])
-            raise ValueError(f"{problem} {_cause(rows, column, is_outside & part)} {fix}")
+            refusals[column.name] = f"{problem} {_cause(rows, column, is_outside & part)} {fix}"
         if column.categories and is_outside.any():
             notes.append(f'{_describe(rows, column, is_outside)} They count as "other".')
         elif is_outside.mean() > (0 if clips else _UNUSUAL_SHARE):
             notes.append(_describe(rows, column, is_outside) + " They are clipped." * clips)
+    if refusals:
+        first, *others = refusals
+        more = f" Other columns that do not fit: {listed(others)}." if others else ""
+        raise ValueError(refusals[first] + more)
     return notes
 
 
