@@ -33,6 +33,8 @@ class FunctionalModel:
         through `model_state`. If so, batches may be concatenated or split, which is faster.
       trainable: The default for the argument `trainable` of `make_train_step`.
       module: The module that the functions apply, if any. It is used only for checks.
+      check: `check(inputs)` raises ValueError if a converted model differs from its original on this
+        batch. `init` and the trainer call it before training.
 
     Example:
       >>> def evaluate(params, model_state, inputs):
@@ -50,6 +52,7 @@ class FunctionalModel:
     per_sample: bool = False
     trainable: Any = dataclasses.field(default=None, compare=False)
     module: Any = dataclasses.field(default=None, compare=False)
+    check: Callable[[PyTree], None] | None = dataclasses.field(default=None, compare=False)
 
     def forward(self, variables: tuple[PyTree, PyTree], inputs: PyTree) -> Outputs:
         """Calls `evaluate` with the pair (params, model_state)."""
