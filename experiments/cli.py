@@ -13,7 +13,7 @@ from absl import flags
 from ccl_jax import algorithms
 from ccl_jax._core import launcher, settings
 from ccl_jax.devices import hosts
-from ccl_jax.models import finetuning, pretrained
+from ccl_jax.models import finetuning, model_files, pretrained
 from ccl_jax.runs import api, preparation, trackers
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import console
@@ -91,6 +91,7 @@ def _merge(
     """Merges a preset, flags and saved settings. Also returns the names that any of them sets."""
     saved = _stored_settings(passed.get("workdir"), defaults) if passed.get("resume") else {}
     restored = {name: value for name, value in saved.items() if name not in passed}
+    model_files.require_named(restored, passed.get("workdir"))
     layers = [Layer("flags", passed), Layer("the resumed run", restored)]
     if preset is not None:
         from experiments import presets  # Only who asks for one pays for loading it.

@@ -7,6 +7,7 @@ Formats:
     npz, safetensors   an array per parameter, named params/LAYER/...
     orbax              a directory, for JAX programs
     pytorch            safetensors for load_state_dict of the paper's PyTorch models
+    torch              a state dictionary for the PyTorch model of --model=FILE.py:NAME
     pretrained         a directory for transformers or timm, and for --model=hub:DIR
     onnx               the whole model with its normalisation, for onnxruntime; requires jax2onnx
 
@@ -39,8 +40,9 @@ import ccl_jax
 from ccl_jax import privacy, trees
 from ccl_jax._core.names import look_up
 from ccl_jax.data import images
-from ccl_jax.models import hub, to_torch
+from ccl_jax.models import hub, model_files, to_torch
 from ccl_jax.models.finetuning import FineTuned
+from ccl_jax.runs.adapters.images.model import torch_model_of
 from ccl_jax.runs.checkpoints import save_tree
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
@@ -92,6 +94,8 @@ def export(
             leading=int(everybody),
             batch_stats=variables.get("batch_stats", {}),
         )
+    elif form == "torch":
+        arrays = {name: x for group in variables.values() for name, x in group.items()}
     else:
         arrays = task_models.by_name(trees.to_plain(variables), "")
     # In the order of rows: safetensors writes the memory as it lies.
@@ -149,7 +153,7 @@ def check(form: str) -> Format:
 def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
     """Raises ValueError for a model that has no such format."""
     is_text = run.config.task is not None and run.text is not None
-    if is_text and form in ("onnx", "pytorch"):
+    if is_text and form in ("onnx", "pytorch", "torch"):
         raise ValueError(
             f"The task text does not support --format={form}. Use --format=pretrained."
         )
@@ -158,15 +162,27 @@ def _check_model(run: LoadedRun, form: str, everybody: bool) -> None:
             f"--format={form} supports only models of images. For a task, pass one of "
             f"{', '.join(task_models.FORMATS)}."
         )
-    if form == "onnx" and everybody:
-        raise ValueError("--format=onnx exports one model. Omit --agent, or pass --agent=NUMBER.")
+    if form in ("onnx", "torch") and everybody:
+        raise ValueError(
+            f"--format={form} exports one model. Omit --agent, or pass --agent=NUMBER."
+        )
+    is_torch = run.config.task is None and torch_model_of(run.model) is not None
+    if is_torch and form in ("onnx", "pytorch", "pretrained"):
+        raise ValueError(
+            f"--format={form} does not support your own PyTorch model. Use --format=torch."
+        )
+    if form == "torch" and not is_torch:
+        raise ValueError(
+            "--format=torch supports only a PyTorch model from --model=FILE.py:NAME. Use "
+            "--format=pytorch for the paper's models, or --format=safetensors."
+        )
     fine_tuned = is_text or isinstance(run.model, FineTuned)
     own_norm = run.config.model != "lenet5" or run.config.norm in (None, "none")
     for name, fits, text in (
         ("pretrained", fine_tuned and not everybody, "a single fine-tuned model"),
         (
             "pytorch",
-            own_norm and not fine_tuned,
+            own_norm and not fine_tuned and not model_files.is_file(run.config.model),
             "the paper's models (LeNet-5 only without --norm)",
         ),
     ):
@@ -203,7 +219,7 @@ def _of_images(run: LoadedRun, form: str, arrays: Arrays) -> dict[str, Any]:
     info = run.dataset
     layout = {
         "image_shape": info.image_shape,
-        "images": "[n, C, H, W]" if form == "pytorch" else "[n, H, W, C]",
+        "images": "[n, C, H, W]" if form in ("pytorch", "torch") else "[n, H, W, C]",
         "normalisation": {
             "formula": "(pixel / scale - mean) / std",
             "scale": info.scale,
@@ -261,6 +277,8 @@ def _keeps_details(run: LoadedRun) -> bool:
 
 
 def _model_name(run: LoadedRun) -> str:
+    if _keeps_details(run) and model_files.is_file(run.config.model):
+        return Path(run.config.model).name
     source, _, place = run.config.model.partition(":")
     if _keeps_details(run) and Path(place).is_absolute():
         return f"{source}:{Path(place).name}"
@@ -293,6 +311,14 @@ def _write_pretrained(path: Path, arrays: Arrays, run: LoadedRun) -> None:
 
 def _library(run: LoadedRun) -> str:
     return backbones.library(run.config, run.dataset.num_classes)
+
+
+def _write_torch(path: Path, arrays: Arrays, run: LoadedRun) -> None:
+    import torch
+
+    model = torch_model_of(run.model)
+    assert model is not None
+    torch.save(model.state_dict(arrays), path)
 
 
 def _write_onnx(path: Path, arrays: Arrays, run: LoadedRun) -> None:
@@ -347,6 +373,7 @@ FORMATS: Mapping[str, Format] = {
         "import safetensors.torch; agents = safetensors.torch.load_file({!r}); "
         "model.load_state_dict({{name: x[0] for name, x in agents.items()}})",
     ),
+    "torch": Format(".pt", _write_torch, "import torch; model.load_state_dict(torch.load({!r}))"),
     "pretrained": Format(".pretrained", _write_pretrained, _PRETRAINED_USAGE["transformers"][0]),
     "onnx": Format(
         ".onnx", _write_onnx, "import onnxruntime; session = onnxruntime.InferenceSession({!r})"
@@ -363,6 +390,8 @@ def how_to_predict(run: LoadedRun) -> str:
     mean, std = (tuple(float(f"{x:.7g}") for x in values) for values in (info.mean, info.std))
     own, usual = vars(run.config), vars(Config())
     names = [name for name in ("model", "norm", "train", "image_size") if own[name] != usual[name]]
+    if model_files.is_file(run.config.model):  # Its frozen weights may depend on the seed.
+        own, names = own | {"model": str(Path(run.config.model).absolute())}, [*names, "seed"]
     given = ", ".join(f"{name}={own[name]!r}" for name in names)
     return (
         f"{first}import ccl_jax; from ccl_jax.data import augment; "
@@ -407,7 +436,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             )
             return
         if form == "pretrained" and run.config.task is not None:
-            print(f"To predict from a list of texts:\n{_adapters().usage(path, run.model)}")
+            print(_adapters().usage(path, run.model))
             return
         if form == "onnx":
             print(
@@ -426,7 +455,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         elif run.config.task is not None:
             if not everybody:
                 print(task_models.how_to_predict(run, path))
-        elif form != "pytorch" and not everybody:
+        elif form not in ("pytorch", "torch") and not everybody:
             shape = ", ".join(map(str, run.dataset.image_shape))
             print(f"To predict from pixels [n, {shape}] with values 0 to {run.dataset.scale:g}:")
             print(how_to_predict(run))

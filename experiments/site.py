@@ -38,7 +38,7 @@ from typing import Any
 
 from ccl_jax._core.settings import AUTO
 from ccl_jax.devices import hosts, sharing
-from ccl_jax.models import pretrained
+from ccl_jax.models import model_files, pretrained
 from ccl_jax.runs import preparation, sweep
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
@@ -113,6 +113,7 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
     if given.get("resume") and given.get("workdir"):
         workdir = Path(given["workdir"])
         saved, was_simulation = _saved_settings(workdir)
+        model_files.require_named(saved, workdir, given.get("model"))
         if "site_batch_size" in saved:
             connecting = {"site_batch_size": saved.pop("site_batch_size")} | connecting
         is_simulation |= was_simulation and "sites" not in connecting

@@ -13,7 +13,9 @@ CONSENSUS, ALL, PERSONAL = "consensus", "all", "personal:"
 
 def define(whose: str) -> FlagValues:
     """The flags that both have; `whose` says what `--agent` may be."""
-    values = FlagValues().define_texts(run="run directory")
+    values = FlagValues().define_texts(
+        run="run directory", model="FILE.py:NAME, if the run was trained with a model from a file"
+    )
     text = "checkpoint to load: last, best (highest consensus accuracy) or a step number"
     flags.DEFINE_string("checkpoint", "last", text, flag_values=values)
     flags.DEFINE_string("agent", CONSENSUS, f"model to use: {whose}", flag_values=values)
@@ -30,7 +32,7 @@ def load(values: FlagValues) -> LoadedRun:
             "in Python with ccl_jax.train(ccl_jax.Config(**settings).replace(workdir=None, "
             "resume=False)), where `settings` is the content of its config.json."
         )
-    return load_run(values.run, values.checkpoint)
+    return load_run(values.run, values.checkpoint, model=values.model)
 
 
 def agent(values: FlagValues, run: LoadedRun) -> int | None:

@@ -139,13 +139,11 @@ def make(
         raise ValueError(f"num_classes is {num_classes}, but must be at least 1.")
     options: dict[str, Any] = {"num_classes": num_classes, "dtype": dtype}
     options |= {} if norm is None else {"norm": norm}
-    is_nnx_class = nnx_models.is_module_class(build)
-    # The metaclass of NNX hides the signature of the constructor.
-    constructor = build.__init__ if is_nnx_class else build  # type: ignore[misc]
-    takes = inspect.signature(constructor, follow_wrapped=is_nnx_class).parameters
+    _refuse_torch(name, build, build)
+    takes = nnx_models.parameters_of(build)
     free = any(parameter.kind is parameter.VAR_KEYWORD for parameter in takes.values())
     needs_rngs = "rngs" in takes and takes["rngs"].default is inspect.Parameter.empty
-    is_nnx = is_nnx_class or needs_rngs
+    is_nnx = nnx_models.is_module_class(build) or needs_rngs
     if is_nnx and "dtype" not in takes and jnp.dtype(dtype) == jnp.float32:
         del options["dtype"]
     for field in (*options, *["rngs"] * is_nnx):
@@ -157,7 +155,23 @@ def make(
             lambda rngs: build(**options, rngs=rngs), name, num_classes
         )
         return model
-    return build(**options)
+    model = build(**options)
+    _refuse_torch(name, build, type(model))
+    return model
+
+
+def is_torch_class(candidate: Any) -> bool:
+    """Whether this is a subclass of `torch.nn.Module`; does not import PyTorch."""
+    bases = candidate.__mro__ if isinstance(candidate, type) else ()
+    return any(base.__module__.startswith("torch.nn.") for base in bases)
+
+
+def _refuse_torch(name: str, build: Callable[..., Any], kind: Any) -> None:
+    if is_torch_class(kind):
+        raise ValueError(
+            f"The model {name} is a PyTorch module, but models.register accepts only Flax modules. "
+            f"Name its file instead, as in --model=FILE.py:{getattr(build, '__name__', 'NAME')}."
+        )
 
 
 def is_built_in(model: Model) -> bool:

@@ -22,6 +22,14 @@ def is_module_class(candidate: Any) -> bool:
     return any(base.__module__.startswith("flax.nnx") for base in bases)
 
 
+def parameters_of(build: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+    """The arguments of a class or function. The metaclass of NNX hides those of a constructor."""
+    if not is_module_class(build):
+        return inspect.signature(build, follow_wrapped=False).parameters
+    _, *arguments = inspect.signature(build.__init__).parameters.items()  # type: ignore[misc]
+    return dict(arguments)
+
+
 class _Structure(NamedTuple):
     """An NNX module without its values; the states hold shapes and dtypes."""
 

@@ -16,6 +16,7 @@ from ccl_jax import algorithms, tasks
 from ccl_jax._core import messages
 from ccl_jax.data import datasets
 from ccl_jax.devices import environment, hosts, parallel
+from ccl_jax.models import model_files
 from ccl_jax.runs import adapters, loading, preparation, trainer, warm_start
 from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.adapters.images import ImageProblem, in_memory, sources
@@ -196,8 +197,19 @@ def _build(
 
 def make_request(config: Config, directory: RunDirectory, module: Any = None) -> Request:
     """Returns the arguments of a problem, which can read an earlier model of any kind."""
-    load = functools.partial(_load, checkpoint="last", module=None, checks_model=False)
+
+    def load(earlier: Path) -> LoadedRun:
+        # An earlier model from a file is rebuilt from the file that the user has named for this run.
+        named = config.model if _has_model_file(earlier) else None
+        return _load(earlier, "last", named, checks_model=False)
+
     return Request(config, directory, module, functools.cache(lambda x: warm_start.read(x, load)))
+
+
+def _has_model_file(directory: Path) -> bool:
+    if not (directory / "config.json").exists():  # The result of a task at a real site has none.
+        return False
+    return model_files.is_file(str(RunDirectory(directory).settings().get("model")))
 
 
 def read(config: Config) -> Any:
@@ -255,7 +267,8 @@ def load_run(
       directory: The run directory. The run does not need to be finished.
       checkpoint: "last", "best" or a step number. The best one is the evaluated epoch with the highest
         consensus accuracy, or the best value of a task's first metric.
-      model: The Linen or NNX module, if `train` was given one. Only its structure is used.
+      model: The Linen or NNX module, if `train` was given one. Only its structure is used. For a
+        model from a file, "FILE.py:NAME"; a stored run never imports a file by itself.
       personal: Whether the agents have their personal models, from a run with `personalize`. These are
         never differentially private.
 
@@ -281,11 +294,12 @@ def load_run(
 def _load(
     directory: str | os.PathLike, checkpoint: str | int, module: Any, checks_model: bool
 ) -> LoadedRun:
-    files = RunDirectory(directory)
+    files, is_named = RunDirectory(directory), isinstance(module, str)
 
     def restore(config: Config, checkpoints: Path) -> Predictor:
         return adapters.of(config).restore(
-            Request(config, files, module), checkpoints, checks_model
+            Request(config, files, None if is_named else module), checkpoints, checks_model
         )
 
-    return loading.load(files, checkpoint, restore, adapters.check_registered)
+    named = module if is_named else None
+    return loading.load(files, checkpoint, restore, adapters.check_registered, named)

@@ -9,6 +9,7 @@ import jax
 
 from ccl_jax import algorithms, trees
 from ccl_jax._core import messages
+from ccl_jax.models import model_files
 from ccl_jax.network import Network, Round
 from ccl_jax.privacy import Guarantee
 from ccl_jax.runs import preparation
@@ -36,12 +37,17 @@ def load(
     checkpoint: str | int,
     restore: Restore,
     check: Callable[[Config], None] = lambda config: None,
+    model_file: str | None = None,
 ) -> LoadedRun:
-    """Loads a checkpoint. `check` raises ValueError if the stored settings name something unknown."""
+    """Loads a checkpoint.
+
+    `check` raises ValueError if the stored settings name something unknown. `model_file` is the
+    FILE.py:NAME that the user has passed, which replaces the stored one.
+    """
     with jax.enable_x64(False):  # As in training.
         if site_task_file.exists(files):
-            return _load_result_of_site(files, checkpoint, restore, check)
-        config = _config(files, files.settings(), check)
+            return _load_result_of_site(files, checkpoint, restore, check, model_file)
+        config = _config(files, files.settings(), check, model_file)
         saved = Checkpoints(files.checkpoints, metric=config.metrics()[0])
         step = saved.choose(checkpoint)
         if checkpoint == "best":
@@ -67,11 +73,15 @@ def with_personal_models(run: LoadedRun, params: PyTree = None) -> LoadedRun:
 
 
 def _load_result_of_site(
-    files: RunDirectory, checkpoint: str | int, restore: Restore, check: Callable[[Config], None]
+    files: RunDirectory,
+    checkpoint: str | int,
+    restore: Restore,
+    check: Callable[[Config], None],
+    model_file: str | None,
 ) -> LoadedRun:
     """Loads the final models that `train_at_site` has trained. The only agent is the site itself."""
     stored = site_task_file.read(files)
-    config = _config(files, stored.settings, check)
+    config = _config(files, stored.settings, check, model_file)
     if checkpoint != "last":
         raise ValueError(
             f"{files.path} is a real site's run of a task, of which only the final models can be "
@@ -118,9 +128,19 @@ def _at_real_site(run: LoadedRun, saved: Checkpoints) -> LoadedRun:
     return dataclasses.replace(run, has_consensus=run.config.final_merge and has_ended)
 
 
-def _config(files: RunDirectory, there: dict[str, Any], check: Callable[[Config], None]) -> Config:
+def _config(
+    files: RunDirectory,
+    there: dict[str, Any],
+    check: Callable[[Config], None],
+    model_file: str | None,
+) -> Config:
     """Returns the settings of a run. Raises ValueError unless its method and model are registered."""
     made = there.pop("made_with", {})
+    model_files.require_named(there, files.path, model_file)
+    if model_file is not None:
+        if not model_files.is_file(str(there.get("model"))):
+            raise ValueError(f"The model of {files.path} is not from a file. Remove --model.")
+        there["model"] = model_file
     try:
         # No path of the machine that made it is asked for, and no processes are joined.
         config = Config(**there | {"workdir": str(files.path), "resume": False})

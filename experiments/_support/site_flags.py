@@ -20,8 +20,9 @@ _HELP = {
     "qg-dsgdm-n if another flag excludes masks",
     "secure_sums": "mask each site's values, so that the other sites learn only their totals; default: "
     "on with at least three sites, if the method allows it",
-    "model": "hub:NAME or hub:FOLDER for a pretrained backbone, or a model to train from scratch, such "
-    f"as resnet8; default: {site_runs.BACKBONE}, or resnet8 if a feature loss is set without --train",
+    "model": "hub:NAME or hub:FOLDER for a pretrained backbone, a model to train from scratch, such "
+    f"as resnet8, or FILE.py:NAME for your own; default: {site_runs.BACKBONE}, or resnet8 if a "
+    "feature loss is set without --train",
     "train": "part of a pretrained model to train: head (a linear classifier), last:N (blocks), "
     "lora:RANK or all; default: head, or all if a feature loss is set",
     "image_size": "image side in pixels; default: 112 for the default backbone, the checkpoint's size "

@@ -44,7 +44,7 @@ def select(values: FlagValues, allow_all: bool = False) -> Selection:
     if is_report and values.checkpoint != "last":
         raise ValueError("The final models of a report have no checkpoints. Omit --checkpoint.")
     if is_report:
-        return _from_report(Path(values.run), values.agent, allow_all)
+        return _from_report(Path(values.run), values.agent, allow_all, values.model)
     run, name = trained.load(values), values.agent
     if name == trained.CONSENSUS:
         return Selection(run, None)
@@ -74,11 +74,11 @@ def select(values: FlagValues, allow_all: bool = False) -> Selection:
         raise
 
 
-def _from_report(report: Path, name: str, allow_all: bool) -> Selection:
+def _from_report(report: Path, name: str, allow_all: bool, model: str | None) -> Selection:
     sites = final_models.site_names(report)
     is_all = allow_all and name == trained.ALL
     if is_all or name == trained.CONSENSUS:
-        run = final_models.load(report, final_models.TOGETHER)
+        run = final_models.load(report, final_models.TOGETHER, model)
         return Selection(run, None, "final consensus model", True, is_all)
     prefix = next((x for x in (ALONE, PERSONAL) if name.startswith(x) and name not in sites), "")
     site = name.removeprefix(prefix)
@@ -89,12 +89,12 @@ def _from_report(report: Path, name: str, allow_all: bool) -> Selection:
         )
     number = sites.index(site)
     if not prefix or len(sites) == 1:
-        run = final_models.load(report, final_models.TOGETHER)
+        run = final_models.load(report, final_models.TOGETHER, model)
         return Selection(run, number, f"final model of {site}", True)
     if prefix == PERSONAL:
-        run = final_models.load(report, final_models.PERSONAL)
+        run = final_models.load(report, final_models.PERSONAL, model)
         return Selection(run, number, f"final personal model of {site}", True)
-    run = final_models.load(report, final_models.alone(number))
+    run = final_models.load(report, final_models.alone(number), model)
     return Selection(run, 0, f"final model of {site}, trained alone", True)
 
 

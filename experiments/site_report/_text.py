@@ -6,9 +6,11 @@ import re
 import shlex
 import textwrap
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 import numpy as np
 
+from ccl_jax.models import model_files
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.comparison import BETTER_ALONE, BETTER_TOGETHER, Comparison
@@ -81,7 +83,9 @@ def method(config: Config, repetitions: Sequence[Repetition]) -> str:
     images = repetitions[0].images
     size = images.pixels.shape[1]
     name = re.sub(r"(@[0-9a-f]{7})[0-9a-f]{33}$", r"\1", config.model)  # A short commit hash.
-    if ":" not in config.model:
+    if model_files.is_file(config.model):
+        model = Path(config.model).name
+    elif ":" not in config.model:
         model = f"{config.model}, trained from scratch"
     elif config.train == "head":
         model = f"a linear classifier on {name}"

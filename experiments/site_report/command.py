@@ -33,7 +33,7 @@ from ccl_jax._core import launcher
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.sets import folders
 from ccl_jax.devices import hosts
-from ccl_jax.models import finetuning, pretrained
+from ccl_jax.models import finetuning, model_files, pretrained
 from ccl_jax.runs import preparation, trainer
 from ccl_jax.runs.api import load_run
 from ccl_jax.runs.checkpoints import Stopped
@@ -140,6 +140,7 @@ def report(
         raise ValueError(f"--draws must be at least 1, got {draws}.")
     is_resumed = settings.get("resume") and settings.get("workdir")
     saved = saved_flags.load(Path(str(settings["workdir"]))) if is_resumed else {}
+    model_files.require_named(saved, settings.get("workdir"), settings.get("model"))
     saved_choice = saved.pop("cross_validate", None)
     cross_validate = saved_choice if cross_validate is None else cross_validate
     draws = _draws_to_resume(saved, draws)
@@ -306,7 +307,8 @@ def _train_fold_0(run: Run, subsets: SubsetTrainer) -> dict[str, object]:
         data=dataclasses.replace(run.data, notes=(), is_fold=True),
     )
     trainer.execute(subsets.share_features(silent))
-    return jax.device_get(load_run(run.directory.path).agents)
+    named = run.config.model if model_files.is_file(run.config.model) else None
+    return jax.device_get(load_run(run.directory.path, model=named).agents)
 
 
 def _write_report(
@@ -369,6 +371,7 @@ def _tell_files(workdir: Path, config: Config, sites: Sequence[str]) -> None:
             *launcher.words("predict"),
             f"--run={workdir}",
             *console.extensions(),
+            *console.model_flag(config),
         ]
         print(f"To classify new images: {shlex.join(command)} --images=FOLDER")
         if len(sites) > 1:

@@ -55,11 +55,11 @@ def guarantee(report: Path, name: str = TOGETHER) -> Guarantee | None:
     return formats.guarantee(stored) if stored else None
 
 
-def load(report: Path, name: str) -> LoadedRun:
-    """Loads the final model `TOGETHER`, `PERSONAL` or `alone(site)` of a report."""
+def load(report: Path, name: str, model: str | None = None) -> LoadedRun:
+    """Loads the final model `TOGETHER`, `PERSONAL` or `alone(site)`; `model` is as for `load_run`."""
     if name not in _read_index(report)["models"]:
         raise ValueError(f"The report has no {name} models yet. To add them: {_resume(report)}")
-    entry, run = _read_index(report)["models"][name], load_run(report / FOLD_0_RUN)
+    entry, run = _read_index(report)["models"][name], load_run(report / FOLD_0_RUN, model=model)
     file = report / FOLDER / f"{name}.npz"
     try:
         with np.load(file) as arrays:

@@ -9,6 +9,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+from ccl_jax.models import model_files
+
 _SEPARATOR = "/./"
 
 # A path is a whole setting, or follows "file:" in the name of a graph.
@@ -25,6 +27,8 @@ def locate(table: dict[str, Any], folder: Path) -> dict[str, Any]:
             located[key] = locate(value, folder)
         elif isinstance(value, str) and key in _PATH_SETTINGS:
             located[key] = _prefix([value], folder) + value
+        elif isinstance(value, str) and key == "model" and model_files.is_file(value):
+            located[key] = _prefix([model_files.split(value)[0]], folder) + value
         elif isinstance(value, str) and key == "topology":
             located[key] = _locate_graphs(value, folder)
     return located

@@ -20,7 +20,7 @@ from tqdm import tqdm
 from ccl_jax import tasks
 from ccl_jax.data import fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
-from ccl_jax.models import pretrained
+from ccl_jax.models import model_files, pretrained
 from ccl_jax.network import Speeds, link_file
 from ccl_jax.runs import adapters, api, preparation
 from ccl_jax.runs.adapters.images import sources
@@ -87,6 +87,8 @@ def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
     functions: dict[str, Callable[[Config], Parts]] = {_data_name(complete): _data}
     for name in code_names(settings):
         functions[name] = functools.partial(_code, name)
+    if model_files.is_file(complete["model"]):
+        functions[f"model {complete['model']}"] = _model_file
     functions |= network_readers(settings)
     if pretrained.source_of(complete["model"]):
         functions[f"checkpoint {complete['model']}{_qualifiers(complete, ['norm'])}"] = _checkpoint
@@ -166,7 +168,7 @@ def _data_name(settings: plan.Settings) -> str:
     if settings["task"]:
         columns = ["label_column", "site_column", "group_column", "class_names", "schema"]
         if settings["text_column"]:
-            columns += ["text_column", "max_length", "model"]
+            columns += ["text_column", "prompt_column", "max_length", "model"]
         names = ["data_dir", *columns] if run_identity.reads_table(settings) else columns
         return f"{DATA}{settings['task']}{_qualifiers(settings, names)}"
     names = list(_READING)
@@ -230,6 +232,10 @@ def _of_stream(store: ImageStore) -> str:
 
 def _code(component: str, config: Config) -> Parts:
     return user_code.checksums(component)
+
+
+def _model_file(config: Config) -> Parts:
+    return model_files.checksums(config.model)
 
 
 def _graph(config: Config) -> Parts:

@@ -55,7 +55,9 @@ from boltons.fileutils import atomic_save
 from ccl_jax import algorithms
 from ccl_jax._core import limits
 from ccl_jax.data.dataset import DatasetInfo
+from ccl_jax.models import model_files
 from ccl_jax.runs import api, trainer
+from ccl_jax.runs.adapters.images import make_model
 from ccl_jax.runs.adapters.tasks import TaskProblem
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
@@ -265,6 +267,8 @@ def _count_operations(config: Config, info: DatasetInfo) -> float | None:
     """Counts the floating-point operations of a step. A failure must not lose the finished run."""
     try:
         image_shape, model = backbones.computed(config, info)
+        if model_files.is_file(config.model):
+            model = make_model(config, info.num_classes)
         forward = flops.forward_by_xla(
             model or config.model, info.num_classes, image_shape, config.norm
         )

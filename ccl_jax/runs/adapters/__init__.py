@@ -6,7 +6,7 @@ tasks/     everything in `ccl_jax.tasks`: tables, texts, and the tasks that user
 
 from ccl_jax import algorithms, models
 from ccl_jax._core.names import look_up_own
-from ccl_jax.models import pretrained
+from ccl_jax.models import model_files, pretrained
 from ccl_jax.runs.adapters.images import ImageProblem
 from ccl_jax.runs.adapters.tasks import TaskProblem
 from ccl_jax.runs.config import Config
@@ -26,5 +26,5 @@ def check_registered(config: Config) -> None:
     is_object = "model" in python_objects.placeholders(config)
     if config.task is not None:
         get_task(config.task)
-    elif not pretrained.source_of(config.model) and not is_object:
+    elif not (is_object or pretrained.source_of(config.model) or model_files.is_file(config.model)):
         look_up_own("model", config.model, models.MODELS)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ccl_jax._core import settings
-from ccl_jax.models import pretrained
+from ccl_jax.models import model_files, pretrained
 from ccl_jax.runs.checkpoints import check_utf8
 from ccl_jax.runs.config import IN_MEMORY, MAY_DIFFER, Config
 from ccl_jax.runs.fine_tuning import pinning
@@ -89,6 +89,9 @@ def check_directory(config: Config, directory: RunDirectory, identify: pinning.I
     # Arrays are compared by their checksums, and a list of runs is checked before its data are known.
     if IN_MEMORY in (config.dataset, stored.get("dataset")):
         may_differ |= {"dataset"}
+    # A file may have moved, so `provenance` compares its code.
+    if all(map(model_files.is_file, (config.model, stored.get("model", "")))):
+        may_differ |= {"model"}
     defaults = {field.name: field.default for field in dataclasses.fields(config)}
     if pinning.is_compared_by_content(config, directory):
         directory.check_same(dataclasses.asdict(config), may_differ | {"model"}, defaults)
@@ -105,6 +108,8 @@ def as_begun(config: Config, directory: RunDirectory, names: Sequence[str]) -> C
     if not names or not (directory.path / "config.json").exists():
         return config
     there = directory.settings()
+    if "model" in names:
+        model_files.require_named(there, directory.path)
     return config.replace(**{name: there[name] for name in names if name in there})
 
 

@@ -58,7 +58,7 @@ def check_unchanged(run: Run) -> None:
 
 
 def of_own_model(run: Run) -> dict[str, str]:
-    """Returns the entry "forward" of `made_with`, or {} unless a user has registered the model."""
+    """Returns the entry "forward" of `made_with`, or {} unless the model is a user's own."""
     if not run.problem.has_own_model(run.checksums):
         return {}
     (model, variables), inputs = run.problem.learner.whole, run.problem.learner.inputs
@@ -70,10 +70,14 @@ def check_loaded_model(
 ) -> None:
     """Raises ValueError if a user's model has been edited, so that it computes something else."""
     before = files.made_with()
-    if "forward" not in before or before["own_code"] == own_code.file_checksums(config):
+    other_file = provenance.changed(before.get("method_code", {}), own_code.of_model_file(config))
+    if "forward" not in before:
+        return
+    if not other_file and before["own_code"] == own_code.file_checksums(config):
         return
     shapes = jax.eval_shape(lambda: (variables, inputs))
-    if _traces_alike(before) and _checksum(model.forward, *shapes) != before["forward"]:
+    is_comparable = _traces_alike(before)
+    if _checksum(model.forward, *shapes) != before["forward"] if is_comparable else other_file:
         raise ValueError(
             f"The model has been edited since {files.path} was trained, so its weights would give "
             "wrong predictions. Restore the model's original code."

@@ -16,7 +16,7 @@ from ccl_jax import algorithms, graphs, losses, models, tasks
 from ccl_jax._core import syntax, user_files
 from ccl_jax._core.names import shortest_ends
 from ccl_jax.data import datasets
-from ccl_jax.models import pretrained
+from ccl_jax.models import model_files, pretrained
 from ccl_jax.network import compression
 from ccl_jax.runs.config import Config
 from ccl_jax.training import metrics
@@ -80,7 +80,7 @@ def method_checksums(config: Config) -> dict[str, str]:
     script or a notebook also has the call that trains, which changes when the run is resumed, so only
     the definitions and constants that the component uses count there.
     """
-    checksums = {}
+    checksums = of_model_file(config)
     for name, builder in _builders(config).items():
         function = getattr(builder, "func", builder)
         is_script = _is_in_script(function)
@@ -89,6 +89,13 @@ def method_checksums(config: Config) -> dict[str, str]:
             key = f"{name} in the script" if is_script else name
             checksums[key] = syntax.checksum_of_bytes(parts.encode())
     return checksums
+
+
+def of_model_file(config: Config) -> dict[str, str]:
+    """Returns the entry of `method_checksums` for a model from a file; {} for other models."""
+    if not model_files.is_file(config.model):
+        return {}
+    return {"model file": syntax.checksum_of_bytes(model_files.identity(config.model).encode())}
 
 
 def source_of(builder: Any) -> str:

@@ -24,7 +24,7 @@ from ccl_jax._core.launcher import without_password
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import environment, hosts
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.models import pretrained
+from ccl_jax.models import model_files, pretrained
 from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import pinning
@@ -74,6 +74,7 @@ _FIXED = {
     "links": "table of links",
     "images": "set of inputs",
     "sampled_images": "set of images",
+    "frozen": "set of frozen weights",
 }
 
 UNKNOWN = "-"
@@ -221,10 +222,12 @@ def shared_settings(config: Config) -> dict[str, Any]:
     """The settings that must be equal in several processes.
 
     Of a pretrained model only the source is included, because each process may have the checkpoint at
-    another path. `shared_model` describes its content.
+    another path. `shared_model` describes its content. A model from a file is identified by its code.
     """
     shared = {name: value for name, value in vars(config).items() if name not in _OF_A_PROCESS}
     shared["init_from"] = config.init_from and "an earlier model"  # Its path may differ too.
+    if model_files.is_file(config.model):
+        return plain(shared | {"model": model_files.identity(config.model)})
     return plain(shared | {"model": pretrained.source_of(config.model) or config.model})
 
 

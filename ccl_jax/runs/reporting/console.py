@@ -23,7 +23,7 @@ from ccl_jax import algorithms
 from ccl_jax._core import launcher
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
-from ccl_jax.models import pretrained
+from ccl_jax.models import model_files, pretrained
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run, feeding
 from ccl_jax.runs.storage.signals import nothing_to_save
@@ -290,7 +290,7 @@ def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
 
 def what_next_with_model(run: Path, config: Config) -> str:
     """The commands that predict with the model of a run, and that export it."""
-    chosen = [f"--run={run}", *([] if _is_in_notebook() else extensions())]
+    chosen = [f"--run={run}", *([] if _is_in_notebook() else extensions()), *model_flag(config)]
     # Of the others, npz needs no package.
     form = "pretrained" if pretrained.source_of(config.model) == "hub" else "npz"
     if config.task == tabular.NAME:  # Only ONNX includes the preprocessing.
@@ -300,6 +300,11 @@ def what_next_with_model(run: Path, config: Config) -> str:
         [*launcher.words("export"), *chosen, f"--format={form}"],
     ]
     return "\n".join(["next:", *(f"  {shlex.join(words)}" for words in commands)])
+
+
+def model_flag(config: Config) -> list[str]:
+    """The flag that other commands need to load a run whose model is from a file."""
+    return [f"--model={config.model}"] if model_files.is_file(config.model) else []
 
 
 def _is_in_notebook() -> bool:

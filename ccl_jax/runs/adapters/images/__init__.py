@@ -4,6 +4,7 @@ _problem                  `ImageProblem`
 sources, in_memory        read the datasets that the settings name, or convert arrays
 selection                 applies `data.splits` to a dataset
 model                     the model, and the form in which it reads the images
+_from_file, torch_model   a model from a user's file, and the adapter of a PyTorch module
 first_classifier          the classifier with which fine-tuning starts
 _earlier_model            the rules for the setting `init_from`
 _privacy, _warnings       the words of a privacy statement, and the warnings about a model

@@ -25,19 +25,20 @@ def load(earlier: EarlierModel, variables: PyTree, classes: Sequence[str]) -> Py
     old_columns = [old_classes.index(classes[k]) for k in columns]
     wanted = warm_start.by_name(variables)
     if old_classes != list(classes):
-        head = [
-            name for name in wanted.keys() & arrays.keys() if name.startswith(f"params/{HEAD}/")
-        ]
+        # The classes lie along the last axis in Flax, and along the first in PyTorch.
+        axes = {f"params/{HEAD}/": -1, f"params/{HEAD}.": 0}
+        shared = wanted.keys() & arrays.keys()
+        head = {name: axes[start] for name in shared for start in axes if name.startswith(start)}
         if not head:
             raise ValueError(
                 f"{path} has other classes than this run, and the model has no layer {HEAD!r} in which "
                 "to match them. Give its last layer that name, or remove --init_from."
             )
-        for name in head:
-            old, new = arrays[name], np.array(wanted[name])
+        for name, axis in head.items():
+            old, new = (np.array(x[name]).swapaxes(axis, -1) for x in (arrays, wanted))
             if new.shape == (*old.shape[:-1], len(classes)) and old.shape[-1] == len(old_classes):
                 new[..., columns] = old[..., old_columns]
-                arrays[name] = new
+                arrays[name] = new.swapaxes(axis, -1)
     fix = "Pass the --model, --train and --image_size of the earlier run."
     return earlier._replace(arrays=arrays).in_place_of(variables, fix)
 

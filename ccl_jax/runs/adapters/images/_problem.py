@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import models, privacy
@@ -25,9 +26,10 @@ from ccl_jax.data.dataset import DatasetInfo, renumber
 from ccl_jax.data.examples import Examples, Reader
 from ccl_jax.data.feeds import Feed
 from ccl_jax.data.partition import Partition
-from ccl_jax.models import finetuning, pretrained
+from ccl_jax.models import finetuning, model_files, pretrained
 from ccl_jax.runs.adapters.images import (
     _earlier_model,
+    _from_file,
     _privacy,
     _warnings,
     figures,
@@ -51,6 +53,9 @@ from ccl_jax.training.progress import Row
 from ccl_jax.training.scorer import Variables
 
 _PERSONAL_BATCH_SIZE = 32
+
+# The number of images on which a PyTorch model is compared with its conversion.
+_COMPARED_IMAGES = 4
 
 
 class ImageProblem(Problem):
@@ -96,7 +101,10 @@ class ImageProblem(Problem):
         directory = RunDirectory(config.workdir or "")
         if config.resume and pinning.is_compared_by_content(config, directory):
             config = pinning.pin_for_resume(config, directory, cls.identify_model)
-        image_model.make_model(config, num_classes=2)
+        if model_files.is_file(config.model):  # It may not support two classes.
+            _from_file.check_settings(config)
+        else:
+            image_model.make_model(config, num_classes=2)
         augment.make(config.augment)
 
     @classmethod
@@ -152,6 +160,7 @@ class ImageProblem(Problem):
         if checks_model:
             traced = (as_functional(predictor.model), predictor.shapes, _one_image(info))
             object_checksums.check_loaded_model(files, config, *traced)
+            _check_frozen_weights(files, predictor.model)
         return predictor
 
     def partition(self, config: Config, min_samples: int) -> Partition:
@@ -186,7 +195,7 @@ class ImageProblem(Problem):
         return type(self)(self._request, images, notes, self._domains), entries
 
     def checksums(self) -> dict[str, str]:
-        return stored_data.checksums(self._images)
+        return stored_data.checksums(self._images) | _frozen_weights(self.model)
 
     def split_checksum(self, shards: Partition) -> str:
         return provenance.of_split((self._images.train_labels, self._images.test_labels), shards)
@@ -222,7 +231,7 @@ class ImageProblem(Problem):
         _check_data_dir(config)
         # This raises an error if the images are too small for the model.
         image_model.prepare_memory(model, dataset.image_shape, batch_size)
-        if self._request.module is not None:
+        if self._request.module is not None or model_files.is_file(config.model):
             image_model.check_logits(model, dataset.image_shape, dataset.num_classes)
         augment.make(config.augment, dataset.image_shape[:2])
 
@@ -277,6 +286,19 @@ class ImageProblem(Problem):
     def activation_bytes(self, batch_size: int) -> int:
         return models.forward_bytes(self.seen.model, self.seen.dataset.image_shape, batch_size)
 
+    def check(self, run: Run) -> None:
+        if (torch_model := image_model.torch_model_of(self.model)) is None:
+            return
+        if run.objective.weights and not torch_model.has_features:
+            raise ValueError(
+                f"CCL and other feature losses need features, but {torch_model.display_name} returns "
+                "only logits, which no nn.Linear computes. Return (features, logits) from forward."
+            )
+        stored = self.train.take(np.arange(min(_COMPARED_IMAGES, self.train.size)))[0]
+        inputs = image_model.Prepare(DatasetInfo.of(self.dataset))(jnp.asarray(stored), None)
+        is_vector = isinstance(self.model, in_memory.VectorModel)
+        torch_model.check(self.model.vectors(inputs) if is_vector else inputs)
+
     def untrained_variables(self) -> Variables | None:
         if not isinstance(self.dataset, in_memory.FloatDataset):
             return None
@@ -296,6 +318,10 @@ class ImageProblem(Problem):
         config, dataset = run.config, self.seen.dataset
         params = first_classifier.initial_params(config, self.seen, run.data)
         variables, key = self._draw(jax.random.key(config.seed), params)
+        if torch_model := image_model.torch_model_of(self.seen.model):
+            variables = torch_model.initial(
+                config.seed
+            )  # Runs of several seeds may share a problem.
         if config.init_from:
             earlier, drawn = self._request.earlier(), self.predictor.join(*variables)
             variables = self.predictor.split(
@@ -390,7 +416,26 @@ def describe(
 
 def _make_model(config: Config, dataset: AnyDataset | DatasetInfo, module: Any) -> Any:
     model = image_model.make_model(config, dataset.num_classes) if module is None else module
-    return in_memory.fit_model(model, config, dataset)
+    model = in_memory.fit_model(model, config, dataset)
+    if image_model.torch_model_of(model):
+        # This converts it. `models.shapes` would blame any error on the size of the images.
+        jax.eval_shape(lambda: models.init(model, jax.random.key(0), dataset.image_shape))
+    return model
+
+
+def _frozen_weights(model: Any) -> dict[str, str]:
+    """Checkpoints omit the frozen weights of a PyTorch model, which its file may read from anywhere."""
+    torch_model = image_model.torch_model_of(model)
+    checksum = torch_model and torch_model.frozen_checksum
+    return {"frozen": checksum} if checksum else {}
+
+
+def _check_frozen_weights(files: RunDirectory, model: Any) -> None:
+    if provenance.changed(files.made_with().get("data", {}), _frozen_weights(model)):
+        raise ValueError(
+            f"The model's frozen weights have changed since {files.path} was trained, so its "
+            "predictions would be wrong. Restore the weights that the model's file loads."
+        )
 
 
 def _one_image(info: DatasetInfo) -> jax.ShapeDtypeStruct:

@@ -7,6 +7,7 @@ import jax
 from ccl_jax import models
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs.adapters.images import in_memory
+from ccl_jax.runs.adapters.images.model import torch_model_of
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.training import as_functional, batch_statistics, known_problems
@@ -22,6 +23,8 @@ def of(run: Run) -> Iterator[str]:
     yield from models.mode_problems(
         model.model if isinstance(model, in_memory.VectorModel) else model
     )
+    if torch_model := torch_model_of(model):
+        yield from torch_model.notes()
     if _is_skewed(run) and _has_batch_statistics(run):
         flag = " For this model, pass --norm=group." if models.is_built_in(model) else ""
         yield from (x + flag for x in known_problems.batch_statistics(choices, run.config.agents))

@@ -52,15 +52,16 @@ class VectorModel:
 
     def init(self, key: jax.Array, inputs: jax.Array, train: bool = False) -> Any:
         """Like the model's `init`."""
-        return self.model.init(key, self._vectors(inputs), **models._train(self.model, train))
+        return self.model.init(key, self.vectors(inputs), **models._train(self.model, train))
 
     def apply(self, variables: Any, inputs: jax.Array, train: bool = False, **options: Any) -> Any:
         """Like the model's `apply`."""
         options |= models._train(self.model, train)
         model = self.model if train else models.for_evaluation(self.model)
-        return model.apply(variables, self._vectors(inputs), **options)
+        return model.apply(variables, self.vectors(inputs), **options)
 
-    def _vectors(self, inputs: jax.Array) -> jax.Array:
+    def vectors(self, inputs: jax.Array) -> jax.Array:
+        """Returns the inputs as the model receives them."""
         return inputs[:, 0, 0].astype(np.int32) if self.reads_tokens else inputs[:, 0, 0]
 
 

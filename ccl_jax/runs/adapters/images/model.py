@@ -12,7 +12,9 @@ from ccl_jax import lowering, models
 from ccl_jax.data import augment
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import memory
-from ccl_jax.models import finetuning, pretrained
+from ccl_jax.models import finetuning, model_files, pretrained
+from ccl_jax.runs.adapters.images import _from_file, in_memory
+from ccl_jax.runs.adapters.images.torch_model import TorchModel
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.training import FunctionalModel, as_functional
@@ -22,6 +24,8 @@ PyTree = Any
 
 def make_model(config: Config, num_classes: int) -> finetuning.Model:
     """The network that each agent of a run trains."""
+    if model_files.is_file(config.model):
+        return _from_file.make(config, num_classes)
     if pretrained.source_of(config.model):
         return backbones.make_model(config, num_classes)
     if config.train != finetuning.ALL:
@@ -30,6 +34,12 @@ def make_model(config: Config, num_classes: int) -> finetuning.Model:
             "pretrained. Remove --train, or pass --model=hub:NAME."
         )
     return models.make(config.model, num_classes, norm=config.norm, dtype=jnp.dtype(config.dtype))
+
+
+def torch_model_of(model: Any) -> TorchModel | None:
+    """Returns the PyTorch model that a run's model is or wraps, if any."""
+    inner = model.model if isinstance(model, in_memory.VectorModel) else model
+    return inner if isinstance(inner, TorchModel) else None
 
 
 def prepare_memory(
