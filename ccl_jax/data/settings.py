@@ -162,10 +162,19 @@ class DataSettings:
         "--dp_epsilon require (docs/tables.md); default: draft one from the rows",
         may_differ=True,
     )
-    text_column: str | None = setting(None, "with --task=text, the name of the column of texts")
+    text_column: str | None = setting(
+        None,
+        "with --task=text, the name of the column of texts, or two comma-separated names to classify "
+        "pairs",
+    )
+    prompt_column: str | None = setting(
+        None,
+        "with --task=text, the name of a column of prompts; a language model then learns only their "
+        "answers, which are in --text_column",
+    )
     max_length: int | None = setting(
         None,
-        "with --task=text, the number of tokens to which texts are padded or truncated; default: 128, "
+        "with --task=text, the number of tokens to which longer rows are truncated; default: 128, "
         "or the model's limit if that is lower",
         ranges.at_least(4),
     )

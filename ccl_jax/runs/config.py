@@ -65,7 +65,7 @@ class Config(
       lambda_m: The weight of CCL's model-variant loss.
       lambda_d: The weight of CCL's data-variant loss.
       logit_adjustment: The strength τ of logit adjustment for skewed labels; 0 disables it.
-      model: The name of a registered model, or "hub:NAME" for a pretrained one.
+      model: A registered model, "hub:NAME" for a pretrained one, or "FILE.py:NAME" for your own.
       lr: The peak learning rate. If it is omitted, a pretrained model gets a rate that suits `train`.
       schedule: The name of the learning-rate schedule.
       batch_size: The number of samples per step of the largest agent.
@@ -213,7 +213,7 @@ class Config(
         for name in ("regression", "schema"):
             if getattr(self, name) is not None and (self.task is None or name not in taken):
                 raise ValueError(f"--{name} requires --task=tabular. Remove it.")
-        for name in ("text_column", "max_length"):
+        for name in ("text_column", "prompt_column", "max_length"):
             if getattr(self, name) is not None and self.task != text.NAME:
                 raise ValueError(f"--{name} requires --task=text. Remove it.")
         if self.task is None:

@@ -130,7 +130,7 @@ ReadFn = Callable[..., TaskData]
 SETTINGS = ("label_column", "site_column", "group_column", "class_names", "regression", "schema")
 """The settings of a run that the function of a task receives if it has parameters of these names."""
 
-TEXT_SETTINGS = ("model", "train", "text_column", "max_length", "dp_epsilon")
+TEXT_SETTINGS = ("model", "train", "text_column", "prompt_column", "max_length", "dp_epsilon")
 """Only built-in tasks receive these. A user's function may use such names for other purposes."""
 
 

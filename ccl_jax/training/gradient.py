@@ -16,7 +16,13 @@ from ccl_jax._core.separability import has_batch_statistics, is_separable
 from ccl_jax.devices import memory
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
-from ccl_jax.training import batch_statistics, custom_loss, example_weights, logit_adjustment
+from ccl_jax.training import (
+    batch_statistics,
+    custom_loss,
+    example_weights,
+    logit_adjustment,
+    trimming,
+)
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.objective import LAMBDAS, Objective
 
@@ -173,8 +179,14 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
     Returns:
       `gradient_fn(params, model_state, batch, received, rise, key) -> (grads, Seen)`.
     """
-    gradient_fn = jax.grad(make_loss_fn(model, objective), has_aux=True)
+    of_any_length = jax.grad(make_loss_fn(model, objective), has_aux=True)
     functions = as_functional(model)
+
+    def gradient_fn(params: PyTree, model_state: PyTree, batch: Batch, *others: Any) -> PyTree:
+        def of_batch(batch: Batch) -> PyTree:
+            return of_any_length(params, model_state, batch, *others)
+
+        return trimming.at_shortest(functions, of_batch, batch, batch.inputs)
 
     def count_parts(params: PyTree, model_state: PyTree, batch: Batch, key: jax.Array) -> int:
         if objective.microbatch_size is not None:
@@ -186,6 +198,8 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
             return math.ceil(len(batch.mask) / objective.microbatch_size)
         if objective.reported or jax.tree.leaves(model_state) or not isinstance(batch, Batch):
             return 1
+        if isinstance(functions, trimming.Trimmed):
+            return functions.count_parts(len(batch.mask))
         is_declared = functions.per_sample and objective.loss_fn is None
         if not is_declared and not lowering.uses_cpu_kernels():
             return 1
@@ -219,6 +233,9 @@ def make_gradient_fn(model: Model | FunctionalModel, objective: Objective) -> Ca
             return (means, total[1] + seen.correct), metrics
 
         none = jax.tree.map(jnp.zeros_like, (params, jnp.zeros((), trees.sum_type(params))))
+        if isinstance(functions, trimming.Trimmed):
+            order = trimming.by_length(batch.inputs)
+            batch = jax.tree.map(lambda x: x[order], batch)
         parts = _split(batch, count)
         keys = None if key is None else jax.random.split(key, count)
         ((grads, cross_entropy), correct), shares = jax.lax.scan(

@@ -27,13 +27,16 @@ def predict(
     label, schema = run.label, run.schema
     patient = (run.config.group_column or schema.patient or "").removeprefix("site/")
     identifiers = [patient, run.table and run.table.identifier]
-    rows = new_rows.read(path, run.column_names, schema, identifiers)
+    # A run on texts has no schema that would name the identifier.
+    rows = new_rows.read(path, run.column_names, schema, None if run.text else identifiers)
     outputs, notes = run.table_outputs(run, rows, agent, check_scale)
     is_labelled = np.zeros(len(rows), bool)
+    is_empty = np.isnan(outputs).reshape(len(rows), -1).any(axis=1)  # These rows have no text.
     if label and rows.find(label.name):
         is_labelled = cells.is_filled(rows.column(label.name))
-    if label and is_labelled.any():
-        print(_report(run, rows.select(is_labelled), outputs[is_labelled], agent, path))
+    is_scored = is_labelled & ~is_empty
+    if label and is_scored.any():
+        print(_report(run, rows.select(is_scored), outputs[is_scored], agent, path))
         if not is_labelled.all():
             notes.append(
                 f"Rows without a value of {label.name} are not scored: {(~is_labelled).sum():,} of "
@@ -44,13 +47,16 @@ def predict(
             notes.append(
                 f"{path} is in the run's --data_dir. Any training rows make these scores too good."
             )
-    if output is not None or not is_labelled.any():
-        columns = new_rows.identifiers(rows, schema, *identifiers)
-        columns["prediction" if label else "loss"] = outputs
+    if output is not None or not is_scored.any():
+        inputs = set(map(rows.find, run.column_names))
+        others = rows.converted(lambda name, column: None if name in inputs else column)
+        columns = new_rows.identifiers(others, schema, *identifiers)
+        results = {"prediction" if label else "loss": outputs}
         if label and label.classes:
-            columns["prediction"] = pa.array(label.classes).take(outputs.argmax(axis=1))
+            results["prediction"] = np.array(label.classes, object)[outputs.argmax(axis=1)]
             names = [f"probability_{name}" for name in label.classes]
-            columns |= zip(names, special.softmax(outputs, axis=1).T, strict=True)
+            results |= zip(names, special.softmax(outputs, axis=1).T, strict=True)
+        columns |= {name: pa.array(values, mask=is_empty) for name, values in results.items()}
         csv_files.write_columns(output, columns)
     for note in notes:
         print(f"note: {note}", file=sys.stderr)

@@ -12,6 +12,7 @@ _IS_LIST: dict[str, Callable[[str], bool]] = {
     "data": lambda value: True,
     "skip": lambda value: True,
     "class_names": lambda value: True,
+    "text_column": lambda value: True,
     "class_weights": lambda value: value != BALANCED,
     "labels": lambda value: folders.Layout(value).selects_files,
 }

@@ -19,6 +19,7 @@ from experiments._support import commands, slurm
         ("labels", ["train.csv", "test.csv"], "train.csv,test.csv"),
         ("labels", ["train.csv", "site/class"], "site/class"),
         ("labels", ["folders", "train.csv"], "train.csv"),
+        ("text_column", ["a", "b"], "a,b"),
         ("label_column", ["a", "b"], "b"),
     ],
 )

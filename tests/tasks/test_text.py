@@ -41,7 +41,8 @@ def save_model(folder, kind="bert", **changes):
 
     is_decoder = kind in ("gpt2", "llama")
     sizes = _COMMON | _SIZES | {"hidden_dim" if kind == "distilbert" else "intermediate_size": 16}
-    config = transformers.AutoConfig.for_model(kind, **sizes | changes)
+    sizes = {name: x for name, x in (sizes | changes).items() if x is not None}
+    config = transformers.AutoConfig.for_model(kind, **sizes)
     torch.manual_seed(0)
     loader = transformers.AutoModelForCausalLM if is_decoder else transformers.AutoModel
     loader.from_config(config).save_pretrained(folder)
@@ -161,7 +162,7 @@ def test_peft_gives_the_same_logits_without_jax(classifier, language_model, tmp_
         functions, params, _ = model.init(setup, jax.random.key(0))
         params = {k: 0.3 * rng.standard_normal(x.shape, np.float32) for k, x in params.items()}
         adapters.write(tmp_path / f"{kind}.out", setup, params, hides_path=False)
-        programs.append(adapters.usage(tmp_path / f"{kind}.out", setup))
+        programs.append(adapters.usage(tmp_path / f"{kind}.out", setup).partition("\n")[2])
         inputs = tokens(TEXTS)
         if kind != "distilbert":
             inputs["input_ids"][inputs["attention_mask"] == 0] = 2

@@ -18,7 +18,9 @@ from ccl_jax.tasks.tabular.schema import Schema, key
 _SMALLER_UNIT = 15
 
 
-def read(table: Any, names: Sequence[str], schema: Schema, also: Sequence[str | None] = ()) -> Rows:
+def read(
+    table: Any, names: Sequence[str], schema: Schema, also: Sequence[str | None] | None = ()
+) -> Rows:
     """Reads a file, a folder of files or a DataFrame.
 
     Args:
@@ -26,6 +28,7 @@ def read(table: Any, names: Sequence[str], schema: Schema, also: Sequence[str | 
       names: The columns that it must have. Those that the schema lacks are read as text.
       schema: The declared columns.
       also: Further columns of text, if it has them. So are all that are named like identifiers.
+        None keeps every column.
     """
     if isinstance(table, str | os.PathLike):
         if not (path := Path(table).expanduser()).exists():
@@ -37,7 +40,11 @@ def read(table: Any, names: Sequence[str], schema: Schema, also: Sequence[str | 
     for part in parts:
         for name in names:
             part.column(name)
-        texts = [*names, *also, *filter(_is_identifier, part.columns)]
+        texts = [
+            *names,
+            *(part.columns if also is None else also),
+            *filter(_is_identifier, part.columns),
+        ]
         converted.append(encoding.declared(part, schema, texts, by_cell=False))
     return files.join(converted)
 
@@ -113,10 +120,15 @@ def identifiers(rows: Rows, schema: Schema, *preferred: str | None) -> dict[str,
     candidates = [rows.find(name) for name in preferred if name]
     for is_named in (column_names.group_unit, column_names.is_identifier, _is_identifier):
         candidates += [name for name in others if is_named(name)]
+    candidates += [name for name in others if _tells_rows_apart(name, rows.columns[name])]
     if (header := next(filter(None, candidates), None)) is None:
         return {"row": np.arange(1, len(rows) + 1)}
     checks.refuse_guessed(rows, header)
     return {header: rows.column(header)}
+
+
+def _tells_rows_apart(name: str, column: cells.Cells) -> bool:
+    return len(column.drop_null().unique()) == len(column) and not column_names.is_personal(name)
 
 
 def groups(rows: Rows, schema: Schema, column: str | None) -> np.ndarray:

@@ -20,7 +20,7 @@ from ccl_jax.tasks.tabular.schema import MISSING, key
 class Columns(NamedTuple):
     """The settings that select the columns and the classes."""
 
-    text: str
+    texts: list[str]
     label: str | None
     site: str | None
     group: str | None
@@ -28,7 +28,7 @@ class Columns(NamedTuple):
 
 
 class Texts(NamedTuple):
-    """The rows that have a text and any label. `PreparedData` describes the other fields."""
+    """The rows that have their texts and any label. `PreparedData` describes the other fields."""
 
     rows: Rows
     label: Label | None
@@ -39,10 +39,22 @@ class Texts(NamedTuple):
     notes: list[str]
 
 
+def headers(path: Path, text_column: str) -> list[str]:
+    """Splits the value of --text_column at its commas, unless the table has a column of that name."""
+    names = [name.strip() for name in text_column.split(",")]
+    if len(names) == 1 or files.read(files.find(path)[0], [*names, text_column]).find(text_column):
+        return [text_column]
+    if "" in names:
+        raise ValueError(f"--text_column={text_column} has an empty name. Remove its comma.")
+    return names
+
+
 def read(
     path: Path, place: Site, total: Callable[[Any], Any], columns: Columns, is_private: bool
 ) -> Texts:
     """Reads one table, or a folder with a file or subfolder for each site."""
+    if len(set(map(key, columns.texts))) < len(columns.texts):
+        raise ValueError(f"The column {columns.texts[0]} is named twice. Pass two different ones.")
     stored = (place.preprocessing or {}).get("label")
     declared = declared_classes.parse(columns.class_names) if columns.class_names else ()
     classes = tuple(stored["classes"]) if stored else declared
@@ -57,8 +69,11 @@ def read(
         label = Label(columns.label, classes)
         notes.append(f"The classes are {checks.listed(list(filter(None, classes)))}.")
     if is_private:
-        digests = np.array([hashlib.sha256(x.encode()).digest() for x in of(rows, columns.text)])
-        records = (digests, encoding.targets(rows, label.column)) if label else (digests,)
+        digests = [
+            np.array([hashlib.sha256(text.encode()).digest() for text in of(rows, name)])
+            for name in columns.texts
+        ]
+        records = (*digests, encoding.targets(rows, label.column)) if label else tuple(digests)
         group, groups = patients.names(rows, clients, records)
     has_clients = len(names) > 1 or place.name is not None
     contents = _copies.find(rows, columns.label, columns.site)
@@ -66,14 +81,13 @@ def read(
 
 
 def of(rows: Rows, column: str) -> list[str]:
-    """Returns the text of each row. Raises ValueError if one has none."""
-    rows.refuse(column, ~cells.is_filled(rows.column(column)), ". Add a text, or remove the row.")
+    """Returns the text of each row."""
     return list(rows.column(column).cast("string").to_pylist())
 
 
 def _filled_rows(path: Path, columns: Columns, classes: tuple[str, ...]) -> tuple[Rows, list[str]]:
-    """Returns the rows that have a text and any label, and notes on the others."""
-    required = list(filter(None, [columns.label, columns.text]))
+    """Returns the rows that have their texts and any label, and notes on the others."""
+    required = list(filter(None, [columns.label, *columns.texts]))
 
     def convert(name: str, column: cells.Cells) -> cells.Cells:
         is_label = key(name) == key(columns.label or "")
@@ -96,6 +110,13 @@ def _classes(
 ) -> tuple[str, ...]:
     """Returns the classes of all sites. If one has another, all stop, but only that one learns which."""
     texts, codes = draft.united(rows.column(name))
+    if 2 * (unique := (np.bincount(codes) == 1).sum()) > len(rows):
+        raise ValueError(
+            f"The column {name} does not hold classes: {unique:,} of {len(rows):,} rows have a value "
+            "that no other row has. To train a language model on these answers, replace "
+            f"--label_column with --text_column={name}, and pass the questions as --prompt_column. "
+            "Otherwise, list all classes in --class_names."
+        )
     if place.is_check:  # Other sites may name this site's rare classes.
         return (*texts, "")
     named = []

@@ -1,10 +1,12 @@
-"""The built-in task "text", which fine-tunes a Hugging Face model on a column of texts.
+"""The built-in task "text", which fine-tunes a Hugging Face model on a table of texts.
 
-_setup        the column, the label and the model of a run
+_setup        the columns, the label and the model of a run
 _task         registers the task, with its loss and defaults
-examples      turns the rows of tables into tokens
+examples      turns the rows of tables into inputs and targets
+tokens        tokenizes and truncates texts, pairs, and prompts with answers
 checkpoint    loads the model and the tokenizer
 model         adds LoRA, and selects the parameters to train
+pooling       lets T5, BART and XLNet classify padded rows
 adapters      writes and reads the files of peft
 
 Only the first two are imported with the package, because the others load Arrow or PyTorch.

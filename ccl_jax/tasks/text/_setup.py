@@ -9,7 +9,7 @@ NAME = "text"
 
 @dataclasses.dataclass(frozen=True)
 class Setup:
-    """The inputs of a run and its model. task.json stores the first three fields.
+    """The inputs of a run and its model. task.json stores all fields but `model` and `train`.
 
     Attributes:
       column: The header of the texts.
@@ -17,6 +17,8 @@ class Setup:
       label: The label of a classifier; None for a language model.
       model: The setting of this name.
       train: The setting of this name.
+      second: The header of the second texts, if a classifier reads pairs.
+      prompt: The header of the prompts, if a language model learns the texts as their answers.
     """
 
     column: str
@@ -24,6 +26,13 @@ class Setup:
     label: Label | None
     model: str = ""
     train: str = ""
+    second: str | None = None
+    prompt: str | None = None
+
+    @property
+    def columns(self) -> list[str]:
+        """The headers of all texts of a row, in the order in which the model reads them."""
+        return [name for name in (self.prompt, self.column, self.second) if name]
 
     @property
     def classes(self) -> tuple[str, ...]:

@@ -26,6 +26,7 @@ def read(
     model: str,
     train: str,
     text_column: str | None,
+    prompt_column: str | None,
     max_length: int | None,
     label_column: str | None,
     site_column: str | None,
@@ -42,13 +43,28 @@ def read(
     if label_column is None and (class_names or train == finetuning.HEAD):
         flag = "--class_names" if class_names else f"--train={train}"
         raise ValueError(f"{flag} applies only to a classifier. Remove it, or pass --label_column.")
+    if label_column is not None and prompt_column is not None:
+        raise ValueError(
+            "--prompt_column applies only to a language model. Remove --label_column, or classify "
+            f"pairs with --text_column={prompt_column},{text_column}."
+        )
     from ccl_jax.tasks.tabular import texts
     from ccl_jax.tasks.text import checkpoint, examples
 
     length, is_private = checkpoint.checked_length(model, max_length), dp_epsilon is not None
-    columns = texts.Columns(text_column, label_column, site_column, group_column, class_names)
+    first, *others = texts.headers(data_dir, text_column)
+    if len(others) > (label_column is not None):
+        raise ValueError(
+            f"--text_column={text_column} names too many columns. Pass one, or two with "
+            "--label_column. To train a language model on answers, pass --prompt_column."
+        )
+    setup = Setup(first, length, None, model, second=next(iter(others), None), prompt=prompt_column)
+    columns = texts.Columns(setup.columns, label_column, site_column, group_column, class_names)
     table = texts.read(data_dir, place, sum_over_sites, columns, is_private)
-    return examples.prepare(Setup(text_column, length, table.label, model), table, is_private)
+    setup = dataclasses.replace(setup, label=table.label)
+    # Otherwise, training skips the padding.
+    pads_all = is_private or place.name is not None
+    return examples.prepare(setup, table, is_private, pads_all)
 
 
 def next_token_loss(outputs: tuple[Any, Any], targets: jax.Array | np.ndarray) -> jax.Array:
@@ -80,7 +96,7 @@ class _Text(Task):
         assert preprocessing is not None
         stored = preprocessing["label"]
         label = Label(stored["name"], tuple(stored["classes"])) if stored else None
-        setup = Setup(preprocessing["column"], preprocessing["max_length"], label)
+        setup = Setup(**{**preprocessing, "label": label})
         task = self.for_labels(None, label.name if label else None)
         return dataclasses.replace(task, model=setup)
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from ccl_jax.models import finetuning
-from ccl_jax.tasks.text import checkpoint, model
+from ccl_jax.tasks.text import checkpoint, model, pooling, tokens
 from ccl_jax.tasks.text._setup import Setup
 
 # isort: split
@@ -35,27 +35,43 @@ def write(path: Path, setup: Setup, params: Mapping[str, Any], hides_path: bool)
     else:
         module.save_pretrained(path)
     tokenizer = checkpoint.load_tokenizer(setup.model)
-    tokenizer.model_max_length = setup.max_length
+    tokenizer.padding_side = pooling.padding_side(module.config)
     tokenizer.save_pretrained(path)
     for file in path.glob("*.safetensors"):  # safetensors lets only the owner read them.
         shutil.copymode(path / "tokenizer_config.json", file)
 
 
 def usage(path: Path, setup: Setup) -> str:
-    """Returns Python code that computes the logits of a list of `texts` with an export."""
+    """Returns a line that names the inputs, and Python code that applies an export to them."""
     kind = "SequenceClassification" if setup.classes else "CausalLM"
     options = "".join(f", {name}={value!r}" for name, value in model.options(setup).items())
     source, adapter = "folder", ""
     if finetuning.rank(setup.train):
         source = "{!r}, revision={!r}".format(*checkpoint.locate(setup.model))
-        adapter = "model = peft.PeftModel.from_pretrained(model, folder)\n"
+        adapter = "model = peft.PeftModel.from_pretrained(model, folder, torch_device='cpu')\n"
+    purpose, texts = "To predict from a list of texts", "texts"
+    if setup.second:
+        purpose, texts = "To predict from the lists texts and second_texts", "texts, second_texts"
+    lengths = f"padding=True, truncation=True, max_length={setup.max_length}"
+    last = (
+        f"inputs = tokenizer({texts}, {lengths}, return_tensors='pt')\n"
+        "logits = model(**inputs).logits"
+    )
+    if setup.prompt:
+        purpose = "To answer a prompt"
+        last = (
+            f"inputs = tokenizer(prompt + {tokens.SEPARATOR!r}, return_tensors='pt')\n"
+            f"ids = model.generate(**inputs, max_length={setup.max_length}, "
+            "eos_token_id=tokenizer.eos_token_id)[0, inputs.input_ids.shape[1]:]\n"
+            "answer = tokenizer.decode(ids, skip_special_tokens=True)"
+        )
     return (
+        f"{purpose}:\n"
         f"import peft, transformers; folder = {str(path.absolute())!r}\n"
         f"model = transformers.AutoModelFor{kind}.from_pretrained({source}, dtype='float32'{options})\n"
         f"{adapter}"
         "tokenizer = transformers.AutoTokenizer.from_pretrained(folder)\n"
-        "inputs = tokenizer(texts, padding=True, truncation=True, return_tensors='pt')\n"
-        "logits = model(**inputs).logits"
+        f"{last}"
     )
 
 

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+from collections.abc import Iterator
 from typing import Any
 
 from ccl_jax.data import fetch
@@ -12,6 +13,7 @@ try:
     import peft  # noqa: F401 (a missing package must be reported before any data are read)
     import torchax  # noqa: F401
     import transformers
+    from huggingface_hub import errors as hub_errors
 except ImportError as error:
     raise ValueError(
         f"The task {NAME} requires the extra torch ({error}). Install it in the project's folder "
@@ -53,12 +55,32 @@ def load(loader: Any, model: str, **options: Any) -> Any:
         )
     except Exception as error:  # Each file format has its own errors.
         reason = str(error).strip().partition("\n")[0].partition(". ")[0]
+        if any(map(_is_of_network, _causes(error))):
+            raise ValueError(
+                f"The files of {location} could not be downloaded ({reason}). Check the connection "
+                "and run the same command again, or pass a folder with the files as --model."
+            ) from error
         if "trust_remote_code" in str(error):
             reason = "it needs code from its repository, which is never run"
         raise ValueError(
             f"{loader.__name__} cannot load {location} ({reason}). Pass a --model that transformers "
             f"{transformers.__version__} supports for this purpose."
         ) from error
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _is_of_network(error: BaseException) -> bool:
+    """A file that a repository lacks is also reported as an HTTP error."""
+    kinds = (hub_errors.LocalEntryNotFoundError, ConnectionError, TimeoutError)
+    # The package of the Hub's HTTP client depends on its version.
+    is_http = any(kind.__name__ == "HTTPError" for kind in type(error).__mro__)
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    return isinstance(error, kinds) or (is_http and status != 404)
 
 
 def load_tokenizer(model: str) -> Any:
@@ -78,7 +100,8 @@ def checked_length(model: str, max_length: int | None) -> int:
     """Returns the number of tokens of each text. The default must not depend on private data."""
     config = load(transformers.AutoConfig, model)
     limit = load_tokenizer(model).model_max_length
-    limit = min(limit, getattr(config, "max_position_embeddings", limit))
+    if (positions := getattr(config, "max_position_embeddings", -1)) > 0:  # XLNet has no limit.
+        limit = min(limit, positions)
     if max_length is not None and max_length > limit:
         raise ValueError(f"{locate(model)} takes at most {limit:,} tokens. Lower --max_length.")
     return max_length or min(_DEFAULT_LENGTH, limit)

@@ -12,7 +12,7 @@ import transformers
 from transformers.pytorch_utils import Conv1D
 
 from ccl_jax.models import finetuning
-from ccl_jax.tasks.text import checkpoint
+from ccl_jax.tasks.text import checkpoint, pooling
 from ccl_jax.tasks.text._setup import Setup
 from ccl_jax.training import FunctionalModel
 from ccl_jax.training.library.torch_models import from_torch
@@ -30,6 +30,8 @@ def options(setup: Setup) -> dict[str, Any]:
         return {}
     return {
         "id2label": dict(enumerate(setup.classes)),
+        "label2id": {name: number for number, name in enumerate(setup.classes)},
+        "problem_type": "single_label_classification",
         # A decoder classifies at the last token before the padding.
         "pad_token_id": checkpoint.load_tokenizer(setup.model).pad_token_id,
         "ignore_mismatched_sizes": True,
@@ -61,7 +63,8 @@ def build(setup: Setup) -> tuple[Any, list[str]]:
     head = {name.rpartition(".")[0] for name in missing}
     head |= {_last_linear(module)} if setup.classes else set()
     for name in head:  # peft keeps a frozen copy of the head, which must be equal in all processes.
-        torch.nn.init.zeros_(module.get_submodule(name).weight)
+        if (weight := module.get_submodule(name).weight).ndim == 2:  # `init` draws only matrices.
+            torch.nn.init.zeros_(weight)
 
     count = int(form["last"] or form["blocks"] or len(blocks))
     if count > len(blocks):
@@ -79,10 +82,14 @@ def build(setup: Setup) -> tuple[Any, list[str]]:
 
 
 def _blocks(module: Any) -> list[str]:
-    """Returns the prefix of the names in each transformer block."""
+    """Returns the prefix of the names in each transformer block, with an encoder's first."""
     lists = [x for x in module.named_modules() if isinstance(x[1], torch.nn.ModuleList)]
-    name, blocks = max(lists, key=lambda x: sum(y.numel() for y in x[1].parameters()))
-    return [f"{name}.{number}." for number in range(len(blocks))]
+    prefixes = []
+    for stack in ("encoder.", "decoder.") if module.config.is_encoder_decoder else ("",):
+        inside = [x for x in lists if stack in x[0]]
+        name, blocks = max(inside, key=lambda x: sum(y.numel() for y in x[1].parameters()))
+        prefixes += [f"{name}.{number}." for number in range(len(blocks))]
+    return prefixes
 
 
 def _last_linear(module: Any) -> str:
@@ -127,6 +134,8 @@ def _converted(setup: Setup, version: object) -> tuple[FunctionalModel, dict[str
     """Runs share the frozen weights until the files have another `version`."""
     module, head = build(setup)
     module.config.use_cache = False
+    if setup.classes:
+        pooling.adapt(module.get_base_model() if finetuning.rank(setup.train) else module)
     # Without dropout, steps are faster, and CCL compares models instead of dropout masks.
     converted, params, buffers = from_torch(module.eval(), head=_last_linear(module))
 
@@ -143,6 +152,7 @@ def _converted(setup: Setup, version: object) -> tuple[FunctionalModel, dict[str
         evaluate=evaluate,
         per_sample=True,
         trainable={name: trains_a or ".lora_A." not in name for name in params},
+        check=converted.check,
     )
     return model, params, head
 

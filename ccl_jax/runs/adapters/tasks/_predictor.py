@@ -17,7 +17,7 @@ from ccl_jax.runs import preparation
 from ccl_jax.runs.loaded_run import LoadedRun, Predictor
 from ccl_jax.tasks import Task, tabular
 from ccl_jax.tasks.text import Setup, next_token_loss
-from ccl_jax.training import FunctionalModel
+from ccl_jax.training import FunctionalModel, trimming
 from ccl_jax.training.library.parameters import Layout
 from ccl_jax.training.scorer import Variables
 
@@ -66,7 +66,7 @@ class TaskPredictor(Predictor):
 
     @property
     def text(self) -> Setup | None:
-        """The column, the label and the model of the task "text"; None for other tasks."""
+        """The columns, the label and the model of the task "text"; None for other tasks."""
         return self.model if isinstance(self.model, Setup) else None
 
     @property
@@ -79,7 +79,7 @@ class TaskPredictor(Predictor):
     def column_names(self) -> list[str]:
         """The columns that a table of inputs must have; none if the inputs do not come from columns."""
         if self.text is not None:
-            return [self.text.column]
+            return self.text.columns
         if self.table is not None:
             return [x.name for x in self.table.numeric] + [x.name for x in self.table.categorical]
         of_arrays = self.columns_by_array()
@@ -127,28 +127,52 @@ class TaskPredictor(Predictor):
         """Applies the task "tabular" or "text" to any number of `Rows`.
 
         Returns:
-          Each row's logits, its predicted number or its loss under a language model; and notes.
+          Each row's logits, its predicted number or its loss under a language model; and notes. A row
+          without a text gets NaN.
         """
-        from ccl_jax.tasks.tabular import new_rows
+        from ccl_jax.tasks.tabular import cells, new_rows
 
+        is_usable = np.ones(len(rows), bool)
         if self.table is not None:
-            (inputs, notes), size = new_rows.inputs(rows, self.table, check_scale), _ROWS_AT_ONCE
+            inputs, notes = new_rows.inputs(rows, self.table, check_scale)
+            pieces = []
+            for start in range(0, len(rows), _ROWS_AT_ONCE):
+                batch = {name: x[start : start + _ROWS_AT_ONCE] for name, x in inputs.items()}
+                pieces.append(self.predict(run, batch, agent, check_scale=True)[1])
+            found = np.concatenate(pieces)
         else:
-            from ccl_jax.tasks.text import examples
-
-            assert self.text is not None
-            (inputs, notes), size = examples.tokenize(self.text, rows), self.task.eval_batch_size
-        pieces = []
-        for start in range(0, len(rows), size):
-            batch = {name: x[start : start + size] for name, x in inputs.items()}
-            both = self.predict(run, batch, agent, check_scale=True)
-            pieces.append(
-                both[1] if self.label else next_token_loss(both, examples.next_tokens(batch))
-            )
-        outputs = np.concatenate(pieces)
-        if not np.isfinite(outputs).all():
+            is_usable = np.all([cells.is_filled(rows.column(x)) for x in self.column_names], axis=0)
+            names = " or ".join(self.column_names)
+            if not is_usable.any():
+                raise ValueError(f"Every row of {rows.sources[0].path} lacks {names}. Add texts.")
+            found, notes = self._of_texts(run, rows.select(is_usable), agent)
+            if not is_usable.all():
+                notes.append(
+                    f"Rows without a value of {names} get no prediction: {(~is_usable).sum():,} of "
+                    f"{len(rows):,}, starting with {rows.locate(int(is_usable.argmin()))}."
+                )
+        if not np.isfinite(found).all():
             raise ValueError("The model's outputs are not finite. Select an earlier checkpoint.")
+        outputs = np.full((len(rows), *found.shape[1:]), np.nan, found.dtype)
+        outputs[is_usable] = found
         return outputs, notes
+
+    def _of_texts(
+        self, run: LoadedRun, rows: Any, agent: int | None
+    ) -> tuple[np.ndarray, list[str]]:
+        """Applies the model to texts of similar lengths at once, without most of their padding."""
+        from ccl_jax.tasks.text import examples
+
+        assert self.text is not None
+        inputs, targets, notes = examples.tokenize(self.text, rows)
+        counts, size = inputs["attention_mask"].sum(axis=1), self.task.eval_batch_size
+        order, lengths, pieces = np.argsort(counts), trimming.choose_lengths(counts), []
+        for some in np.split(order, range(size, len(order), size)):
+            length = min(x for x in lengths if x >= counts[some].max())
+            batch = {name: x[some, :length] for name, x in inputs.items()}
+            both = self.predict(run, batch, agent, check_scale=False)
+            pieces.append(both[1] if self.label else next_token_loss(both, targets[some, :length]))
+        return np.concatenate(pieces)[np.argsort(order)], notes
 
     def predict(
         self, run: LoadedRun, inputs: PyTree, agent: int | None, check_scale: bool

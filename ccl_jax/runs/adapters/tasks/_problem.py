@@ -27,7 +27,7 @@ from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.problem import Learner, Problem, Request, Start, Testing
 from ccl_jax.runs.storage import frozen_file, task_file
 from ccl_jax.tasks import TaskDataset
-from ccl_jax.training import FunctionalModel, custom_loss
+from ccl_jax.training import FunctionalModel, custom_loss, trimming
 from ccl_jax.training.custom_loss import LossFn
 from ccl_jax.training.known_problems import Choices
 from ccl_jax.training.library import step_parts
@@ -226,11 +226,13 @@ class TaskProblem(Problem):
     @functools.cached_property
     def learner(self) -> Learner:
         (model, variables, inputs, _), layout = self.initial, self._layout
+        counts = self._token_counts()
+        fast = model if counts is None else trimming.trim(model, counts)
 
         def bind(frozen: PyTree) -> FunctionalModel:
             if not layout.has_frozen:
-                return dataclasses.replace(model, trainable=None)
-            return dataclasses.replace(layout.bind(layout.freeze(model), frozen), trainable=None)
+                return dataclasses.replace(fast, trainable=None)
+            return dataclasses.replace(layout.bind(layout.freeze(fast), frozen), trainable=None)
 
         shapes = jax.eval_shape(lambda: self._trained(variables))
         examples = (self.train, self.test)
@@ -238,6 +240,13 @@ class TaskProblem(Problem):
         return Learner(
             bind, frozen, shapes, inputs, *examples, (model, variables), self.task.num_classes
         )
+
+    def _token_counts(self) -> np.ndarray | None:
+        """Returns the lengths of all texts, unless the time of a step must not reveal them."""
+        is_secret = self.config.dp_epsilon is not None or self.dataset.is_one_site
+        if self.task.name != tasks.text.NAME or is_secret:
+            return None
+        return self.dataset.given[0]["attention_mask"].sum(axis=1)
 
     @property
     def testing(self) -> Testing:
