@@ -215,7 +215,7 @@ def test_a_format_that_a_fine_tuned_network_does_not_have(fine_tuned, form, agen
         (["--format=npz"], "--run is required"),
         (
             ["--run={saved}"],
-            "--format is required. Choose one of safetensors, npz, orbax, pytorch, pretrained, onnx",
+            "--format is required. Choose one of safetensors, npz, orbax, pytorch, torch, pretrained",
         ),
         (["--run={saved}", "--format=tflite"], "'tflite'"),
         (["--run={empty}", "--format=npz"], "is not a run directory (no config.json)"),

@@ -9,8 +9,8 @@ import pytest
 
 import ccl_jax
 from ccl_jax import models
-from ccl_jax.runs import preparation
-from ccl_jax.runs.adapters.images import make_model
+from ccl_jax.runs import preparation, warm_start
+from ccl_jax.runs.adapters.images import _earlier_model, make_model
 from ccl_jax.training.library import torch_models
 from experiments import export, predict
 from tests.support.model_files import command, train, write  # noqa: F401 (a fixture)
@@ -125,6 +125,14 @@ def test_the_conversion_is_compared_once_on_prepared_images(monkeypatch):
     data = ccl_jax.prepare(CONFIG).dataset
     expected = (data.train_images[:4] / data.scale - data.mean) / data.std
     np.testing.assert_allclose(compared, [expected.transpose(0, 3, 1, 2)], atol=1e-5)
+
+
+def test_init_from_matches_the_rows_of_the_head_by_class():
+    rows = np.arange(4.0).reshape(2, 2)
+    earlier = warm_start.EarlierModel("run", {"params/head.weight": rows}, {"classes": ["a", "b"]})
+    drawn = {"params": {"head.weight": np.full((3, 2), 9, np.float32)}}
+    loaded = _earlier_model.load(earlier, drawn, ["b", "new", "a"])
+    np.testing.assert_array_equal(loaded["params"]["head.weight"], [[2, 3], [9, 9], [0, 1]])
 
 
 def test_vectors_in_memory_reach_the_model_as_they_are():
