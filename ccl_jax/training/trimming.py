@@ -48,7 +48,7 @@ class Trimmed(FunctionalModel):
 
 def choose_lengths(counts: np.ndarray) -> tuple[int, ...]:
     """Returns the lengths that are worth compiling for texts with these numbers of tokens."""
-    candidates, texts = np.unique(counts, return_counts=True)
+    candidates, texts = np.unique(np.maximum(counts, 1), return_counts=True)
     lengths, shorter = candidates[-1:], np.cumsum(texts)
     while True:
         padded = lengths[np.searchsorted(lengths, candidates)]

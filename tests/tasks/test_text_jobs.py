@@ -1,7 +1,9 @@
 """Pairs, prompts, padding and further architectures of the task "text", compared with transformers."""
 
+import io
 from importlib import metadata
 from pathlib import Path
+from urllib.error import HTTPError
 
 import jax
 import numpy as np
@@ -254,14 +256,24 @@ def test_other_classifiers_have_the_logits_and_gradients_of_peft(kind, tmp_path)
         np.testing.assert_allclose(gradient, found["model"].get_parameter(key).grad, atol=1e-3)
 
 
-@pytest.mark.parametrize("cause", [ConnectionResetError(), hub_errors.LocalEntryNotFoundError("")])
-def test_a_failed_download_is_not_blamed_on_the_model(folder, cause):
-    class Loader:
-        def from_pretrained(*args, **options):
-            raise OSError("Can't load the model") from cause
+@pytest.mark.parametrize("is_raised", [True, False])
+@pytest.mark.parametrize("loader", [transformers.AutoTokenizer, transformers.AutoModel])
+def test_a_failed_download_is_not_blamed_on_the_model(folder, monkeypatch, loader, is_raised):
+    def download(repository, name, **options):
+        if name != "config.json":
+            raise hub_errors.LocalEntryNotFoundError("No connection.")
+        return folder / "bert" / name
 
-    with pytest.raises(ValueError, match=r"could not be downloaded.*Check the connection"):
-        checkpoint.load(Loader, f"hub:{folder}/bert")
+    def from_pretrained(*args, **options):
+        cause = HTTPError("", 503, "Unavailable", {}, io.BytesIO()) if is_raised else None
+        raise OSError("There is no such file.") from cause
+
+    monkeypatch.setenv("CCL_DOWNLOAD", "1")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", download)
+    monkeypatch.setattr(loader, "from_pretrained", from_pretrained)
+    with pytest.raises(ValueError, match="heck the connection"):
+        checkpoint.load(loader, f"hub:owner/name@{'a' * 40}")
 
 
 def test_the_tested_versions_suit_the_dependencies_of_pytorch():

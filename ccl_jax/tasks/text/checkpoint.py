@@ -1,8 +1,8 @@
 """Loads a Hugging Face model and its tokenizer, without running any code of their repository."""
 
+import contextlib
 import hashlib
 import json
-from collections.abc import Iterator
 from typing import Any
 
 from ccl_jax.data import fetch
@@ -13,7 +13,6 @@ try:
     import peft  # noqa: F401 (a missing package must be reported before any data are read)
     import torchax  # noqa: F401
     import transformers
-    from huggingface_hub import errors as hub_errors
 except ImportError as error:
     raise ValueError(
         f"The task {NAME} requires the extra torch ({error}). Install it in the project's folder "
@@ -21,13 +20,14 @@ except ImportError as error:
     ) from error
 
 _DEFAULT_LENGTH = 128
+_WEIGHTS = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.bin")
+_VOCABULARIES = ("tokenizer.json", "vocab.txt", "vocab.json", "spiece.model", "tokenizer.model")
 
 
 def identity(model: str) -> dict[str, str]:
     """Returns checksums of the weights, the architecture and the vocabulary, wherever they are."""
     location = locate(model)
-    names = ("model.safetensors", "model.safetensors.index.json", "pytorch_model.bin")
-    files = [location.first_file(*names)]
+    files = [location.first_file(*_WEIGHTS)]
     if files[0].suffix == ".json":
         shards = json.loads(files[0].read_bytes())["weight_map"].values()
         files = [location.file(name) for name in sorted(set(shards))]
@@ -55,32 +55,35 @@ def load(loader: Any, model: str, **options: Any) -> Any:
         )
     except Exception as error:  # Each file format has its own errors.
         reason = str(error).strip().partition("\n")[0].partition(". ")[0]
-        if any(map(_is_of_network, _causes(error))):
+        if _is_of_network(error):
             raise ValueError(
                 f"The files of {location} could not be downloaded ({reason}). Check the connection "
                 "and run the same command again, or pass a folder with the files as --model."
             ) from error
         if "trust_remote_code" in str(error):
             reason = "it needs code from its repository, which is never run"
+        else:
+            _check_download(location, loader)
         raise ValueError(
             f"{loader.__name__} cannot load {location} ({reason}). Pass a --model that transformers "
             f"{transformers.__version__} supports for this purpose."
         ) from error
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
+def _check_download(location: hub.Location, loader: Any) -> None:
+    """Raises the error of a failed download, which transformers reports as a missing file."""
+    names = {transformers.AutoConfig: ("config.json",), transformers.AutoTokenizer: _VOCABULARIES}
+    with contextlib.suppress(hub.MissingFile):
+        location.first_file(*names.get(loader, _WEIGHTS))
 
 
-def _is_of_network(error: BaseException) -> bool:
-    """A file that a repository lacks is also reported as an HTTP error."""
-    kinds = (hub_errors.LocalEntryNotFoundError, ConnectionError, TimeoutError)
-    # The package of the Hub's HTTP client depends on its version.
+def _is_of_network(error: BaseException | None) -> bool:
+    """Whether a request failed in the Hub's HTTP client, whose package depends on the version."""
+    if error is None:
+        return False
     is_http = any(kind.__name__ == "HTTPError" for kind in type(error).__mro__)
     status = getattr(getattr(error, "response", None), "status_code", None)
-    return isinstance(error, kinds) or (is_http and status != 404)
+    return (is_http and status != 404) or _is_of_network(error.__cause__)
 
 
 def load_tokenizer(model: str) -> Any:
@@ -89,6 +92,7 @@ def load_tokenizer(model: str) -> Any:
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     # Without its files, transformers builds a tokenizer that knows no words.
     if tokenizer.pad_token is None or len(tokenizer) <= len(tokenizer.all_special_ids):
+        _check_download(locate(model), transformers.AutoTokenizer)
         raise ValueError(
             f"{locate(model)} has no tokenizer with a padding or end token. Pass a --model of text, "
             "or add the files of its tokenizer."
