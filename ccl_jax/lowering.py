@@ -41,6 +41,8 @@ _WIDE = 64
 _COLOURS = 4
 # Shared weights below this size stay in a CPU's caches from one agent to the next.
 _CACHED_BYTES = 1 << 24
+# Rows with fewer numbers do not fill a vector register.
+_SHORT_ROW = 8
 
 
 def platform() -> str:
@@ -85,7 +87,7 @@ def over_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
         agents = len(jax.tree.leaves(stacks)[0])
         size = group_size(agents, _AGENTS_AT_ONCE.value)
         if platform() == "cpu":
-            in_turn = functools.partial(jax.lax.map, lambda own: fn(*own))
+            in_turn = functools.partial(_in_turn, fn)
             program, shapes = jax.make_jaxpr(in_turn, return_shape=True)(stacks)
             size = group_size(agents, _agents_per_product(program, agents))
             if size == 1:
@@ -96,6 +98,26 @@ def over_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
         return jax.lax.map(lambda own: fn(*own), stacks, batch_size=size)
 
     return mapped
+
+
+def _in_turn(fn: Callable[..., Any], stacks: Any) -> Any:
+    """`jax.lax.map`. XLA copies row by row, so results with short rows are flattened for stacking."""
+    shapes = []
+
+    def flattened(own: Any) -> Any:
+        results = fn(*own)
+        shapes.append(jax.eval_shape(lambda: results))
+        return jax.tree.map(lambda x: x.ravel() if _has_short_rows(x) else x, results)
+
+    def restored(x: jax.Array, one: Any) -> jax.Array:
+        return x.reshape(len(x), *one.shape)
+
+    return jax.tree.map(restored, jax.lax.map(flattened, stacks), shapes[0])
+
+
+def _has_short_rows(x: Any) -> bool:
+    """Whether an array is like a convolution's kernel in PyTorch, `[features, C, height, width]`."""
+    return jnp.ndim(x) >= 3 and x.shape[-1] < min(x.shape[0], _SHORT_ROW)
 
 
 def _agents_per_product(in_turn: core.ClosedJaxpr, agents: int) -> int:

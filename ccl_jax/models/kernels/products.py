@@ -35,6 +35,17 @@ def replacement(operation: core.JaxprEqn) -> Callable[..., jax.Array] | None:
     return None
 
 
+def with_weights_first(inputs: jax.Array, weights: jax.Array) -> jax.Array:
+    """`jnp.inner(inputs, weights)`, for weights in PyTorch's layout `[outputs, inputs]`.
+
+    If the weights are the left operand, neither they nor their gradient are transposed.
+    """
+    if weights.ndim != 2 or weights.size <= inputs.size:
+        return jnp.inner(inputs, weights)
+    rows = _with_transposed_weights(inputs.reshape(-1, inputs.shape[-1]), weights)
+    return rows.reshape(*inputs.shape[:-1], len(weights))
+
+
 def _over_leading_axes(count: int, gradient: jax.Array, inputs: jax.Array) -> jax.Array:
     """Contracts the first `count` axes, as in the gradient of a layer's weights."""
     shape = (*gradient.shape[count:], *inputs.shape[count:])

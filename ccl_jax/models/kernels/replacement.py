@@ -1,24 +1,15 @@
 """Replaces the operations of any model that XLA computes slowly on CPUs."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
-import jax
 from jax.extend import core
 
 from ccl_jax import lowering
 from ccl_jax._core.rewriting import rewrite, substitute
-from ccl_jax.models.kernels import pooling, products, recurrence, summed_products
-from ccl_jax.models.kernels.convolution import convolve
-
-# [batch, H, W, C] and [height, width, C, features], as JAX numbers them.
-_DIMENSIONS = jax.lax.ConvDimensionNumbers((0, 3, 1, 2), (3, 2, 0, 1), (0, 3, 1, 2))
-_USUAL = {
-    "dimension_numbers": _DIMENSIONS,
-    "lhs_dilation": (1, 1),
-    "rhs_dilation": (1, 1),
-    "batch_group_count": 1,
-}
+from ccl_jax.models.kernels import pooling, products, recurrence, routing, summed_products
+from ccl_jax.models.kernels.channels_last import Layouts
 
 
 def with_own_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
@@ -26,7 +17,7 @@ def with_own_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
 
     On CPUs JAX's own is many times slower, in its derivatives above all.
     """
-    return rewrite(fn, _replace_convolution)
+    return lambda *args: rewrite(fn, functools.partial(routing.route, Layouts()))(*args)
 
 
 def with_lean_loops(fn: Callable[..., Any]) -> Callable[..., Any]:
@@ -46,13 +37,4 @@ def _in_backward_pass(operation: core.JaxprEqn) -> Callable[..., Any] | None:
         return pooling.replacement(operation)
     if operation.primitive.name == "scan" and (loop := summed_products.replacement(operation)):
         return with_fast_gradients(loop)
-    return None
-
-
-def _replace_convolution(operation: core.JaxprEqn, arguments: list[Any]) -> list[Any] | None:
-    params = operation.params
-    if operation.primitive.name == "conv_general_dilated" and _USUAL.items() <= params.items():
-        images, kernel = arguments
-        window = [params[name] for name in ("window_strides", "padding", "feature_group_count")]
-        return [convolve(images, kernel, *window)]
     return None

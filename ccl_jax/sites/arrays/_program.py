@@ -69,6 +69,8 @@ class UserProgram:
         self.parts, self.initial, self._site = parts, initial, site
         self.batch = jax.eval_shape(lambda x: x, batch)
         self._inputs = trees.shapes_of_one(self.batch.inputs)
+        if parts.model.check is not None:
+            parts.model.check(jax.tree.map(lambda x: x[0], batch.inputs))
         self.has_common_state = recovery.has_common_state(parts.method, parts.network.local_steps)
         self.placement = placement
         if isinstance(initial, TrainState):

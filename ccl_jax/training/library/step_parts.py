@@ -78,10 +78,12 @@ class StepParts(Procedure):
     ) -> TrainState:
         """Gives all agents the same initial model; see `make_train_step`."""
         variables = initial_variables(params, model_state)
-        shapes, inputs = jax.eval_shape(lambda: (variables, inputs))
-        self.check_model(shapes, inputs)
+        shapes, input_shapes = jax.eval_shape(lambda: (variables, inputs))
+        self.check_model(shapes, input_shapes)
+        if self.model.check is not None:
+            self.model.check(inputs)
         # One compilation is much faster than one for each small operation.
-        start = jax.jit(lambda variables, key: self.start(variables, inputs, key))
+        start = jax.jit(lambda variables, key: self.start(variables, input_shapes, key))
         return start(variables, _typed_key(key, self.seed))
 
     @messages.python_names(messages.LIBRARY_SPELLINGS)

@@ -19,6 +19,9 @@ def from_torch(module: Any, head: str | None = None) -> tuple[FunctionalModel, P
     In training, each layer keeps its own mode, and frozen batch norm layers keep their statistics.
     Cross-features use evaluation mode, in which samples must not influence each other.
 
+    Before training, `model.check(inputs)` compares the conversion with PyTorch on the example batch.
+    `init` and the trainer call it; call it yourself if you write your own step.
+
     Args:
       module: A `torch.nn.Module`. Inputs that are a dictionary or a tuple are passed as its keyword
         or positional arguments. If it returns a dictionary with "logits", as Hugging Face models do,
@@ -32,7 +35,7 @@ def from_torch(module: Any, head: str | None = None) -> tuple[FunctionalModel, P
 
     Raises:
       ValueError: If the extra is missing, or if the module has nothing to train. The model raises it
-        in its first call, before training, if an operation is not supported.
+        before training if an operation is not supported, or if a result differs from PyTorch's.
 
     Example:
       >>> from torch import nn
@@ -44,7 +47,8 @@ def from_torch(module: Any, head: str | None = None) -> tuple[FunctionalModel, P
     try:
         import torch
 
-        from ccl_jax.training.library._torch_tracing import Skeleton
+        from ccl_jax.training.library.pytorch import comparison
+        from ccl_jax.training.library.pytorch.skeleton import Mode, Skeleton, arrays_of
     except ImportError as error:
         raise ValueError(
             f"PyTorch models require the extra torch ({error}). Install it in the project's folder "
@@ -61,13 +65,20 @@ def from_torch(module: Any, head: str | None = None) -> tuple[FunctionalModel, P
             "No parameter requires gradients. Call requires_grad_() on those to train."
         )
 
-    skeleton = Skeleton(module)
-    frozen = skeleton.arrays
+    skeleton, frozen = Skeleton(module, head), arrays_of(module)
     params = {name: frozen.pop(name) for name in trained}
     saved = module.state_dict().keys()
     model_state = {name: frozen.pop(name) for name, _ in module.named_buffers() if name in saved}
-    # Tracing PyTorch code is slow, and `jax.jit` caches the trace for each shape of the inputs.
-    call = jax.jit(skeleton.call, static_argnums=(3, 4))
+    initial, checked_shapes = (dict(params), dict(model_state)), set()
+
+    def in_training(is_frozen: IsFrozen) -> frozenset[str]:
+        def keeps_statistics(path: str, layer: Any) -> bool:
+            names = [name for name, _ in layer.named_parameters(path)]
+            has_statistics = getattr(layer, "track_running_stats", False) and bool(names)
+            return has_statistics and all(name in frozen or is_frozen([name]) for name in names)
+
+        layers = skeleton.module.named_modules()
+        return frozenset(k for k, x in layers if x.training and not keeps_statistics(k, x))
 
     def train(
         params: PyTree,
@@ -77,24 +88,25 @@ def from_torch(module: Any, head: str | None = None) -> tuple[FunctionalModel, P
         *,
         is_frozen: IsFrozen = nothing_frozen,
     ) -> tuple[PyTree, PyTree]:
-        def keeps_statistics(path: str, layer: Any) -> bool:
-            names = [name for name, _ in layer.named_parameters(path)]
-            has_statistics = getattr(layer, "track_running_stats", False) and bool(names)
-            return has_statistics and all(name in frozen or is_frozen([name]) for name in names)
-
-        layers = skeleton.module.named_modules()
-        in_training = frozenset(k for k, x in layers if x.training and not keeps_statistics(k, x))
-        outputs, changed = call(frozen | params | model_state, inputs, key, in_training, head)
-        if lost := sorted(changed.keys() - model_state.keys()):
+        mode = Mode(in_training(is_frozen))
+        call = skeleton.call(frozen | params | model_state, inputs, key, mode)
+        if lost := sorted(call.changed.keys() - model_state.keys()):
             raise ValueError(
                 f"The module modifies {lost[0]!r} in training. Register it as a persistent buffer."
             )
-        return outputs, model_state | changed
+        return call.outputs, model_state | call.changed
 
     def evaluate(params: PyTree, model_state: PyTree, inputs: PyTree) -> PyTree:
-        return call(frozen | params | model_state, inputs, jax.random.key(0), frozenset(), head)[0]
+        arrays = frozen | params | model_state
+        return skeleton.call(arrays, inputs, jax.random.key(0), Mode()).outputs
 
-    model = FunctionalModel(train, evaluate, per_sample=True, module=skeleton.module)
+    def check(inputs: PyTree) -> None:
+        shapes = str(jax.eval_shape(lambda x: x, inputs))
+        if shapes not in checked_shapes:
+            comparison.check(skeleton, frozen, initial, inputs, in_training(nothing_frozen))
+            checked_shapes.add(shapes)
+
+    model = FunctionalModel(train, evaluate, per_sample=True, module=skeleton.module, check=check)
     return model, params, model_state
 
 

@@ -20,6 +20,8 @@ from ccl_jax.training.scorer import Variables
 
 PyTree = Any
 
+_CHECKED_EXAMPLES = 4
+
 
 class InitialModel(NamedTuple):
     """The model of a task before training.
@@ -115,6 +117,9 @@ def of_training(run: Run, parts: StepParts, initial: InitialModel, trained: Vari
         with warnings.catch_warnings(record=True) as problems:
             warnings.simplefilter("always", UserWarning)
             parts.check_model(*jax.eval_shape(lambda: (initial.variables, initial.inputs)))
+        if initial.model.check is not None:
+            rows = np.arange(min(dataset.train.size, _CHECKED_EXAMPLES))
+            initial.model.check(dataset.train.take(rows)[0])
         batch = dataset.train.batch(np.zeros((1, run.data.padded_batch_size), int))
         scorer.Scorer(run.parts, trained, batch, ())
         if run.privacy is not None:

@@ -1,0 +1,254 @@
+"""The operations that torchax lacks, computes differently from PyTorch, or computes slowly."""
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import torch
+from torch.nn import functional
+from torchax.ops import jaten
+
+from ccl_jax import lowering
+from ccl_jax.models import norm
+from ccl_jax.models.kernels import products
+
+aten = torch.ops.aten
+
+
+def _batch_norm(
+    x: Any,
+    running_mean: Any,
+    running_var: Any,
+    weight: Any = None,
+    bias: Any = None,
+    training: bool = False,
+    momentum: float = 0.1,
+    eps: float = 1e-5,
+) -> torch.Tensor:
+    """`functional.batch_norm`. torchax does not update the running statistics."""
+    env = x._env
+    scale, shift, mean, variance = env.t2j_iso((weight, bias, running_mean, running_var))
+    scale, shift = 1.0 if scale is None else scale, 0.0 if shift is None else shift
+    last = _with_stored_gradient(jnp.moveaxis(x.jax(), 1, -1))
+    wide = last.astype(jnp.promote_types(last.dtype, jnp.float32))
+    if training:
+        axes = tuple(range(last.ndim - 1))
+        mean = wide.mean(axes)
+        variance = jnp.square(wide - mean).mean(axes)
+    normalized = (wide - mean) * (scale * jax.lax.rsqrt(variance + eps)) + shift
+    if training and running_mean is not None:
+        count = math.prod(last.shape[:-1])
+        unbiased = variance * (count / max(count - 1, 1))
+        for running, new in ((running_mean, mean), (running_var, unbiased)):
+            running.copy_(running.lerp(env.j2t_iso(jax.lax.stop_gradient(new)), momentum))
+    return env.j2t_iso(jnp.moveaxis(normalized.astype(last.dtype), -1, 1))
+
+
+def _group_norm(
+    x: Any, num_groups: int, weight: Any = None, bias: Any = None, eps: float = 1e-5
+) -> torch.Tensor:
+    """`functional.group_norm`. torchax's reshape would keep images from staying channels last."""
+    scale, shift = x._env.t2j_iso((1.0 if weight is None else weight, 0.0 if bias is None else bias))
+    last = _with_stored_gradient(jnp.moveaxis(x.jax(), 1, -1))
+    wide = last.astype(jnp.promote_types(last.dtype, jnp.float32))
+    rows = wide.reshape(len(wide), 1, -1, wide.shape[-1])
+    mean, variance = norm.group_moments(rows, num_groups)
+    normalized = (rows - mean) * (scale * jax.lax.rsqrt(variance + eps)) + shift
+    return x._env.j2t_iso(jnp.moveaxis(normalized.reshape(last.shape).astype(last.dtype), -1, 1))
+
+
+def _linear(input: Any, weight: Any, bias: Any = None) -> torch.Tensor:
+    """`functional.linear`. In torchax, the gradient of large weights is transposed in every step."""
+    x, matrix, shift = input._env.t2j_iso((input, weight, bias))
+    y = products.with_weights_first(x, matrix) if lowering.uses_cpu_kernels() else jnp.inner(x, matrix)
+    return input._env.j2t_iso(y if shift is None else y + shift)
+
+
+def _layer_norm(
+    x: Any, normalized_shape: Any, weight: Any = None, bias: Any = None, eps: float = 1e-5
+) -> torch.Tensor:
+    """`functional.layer_norm`. XLA would recompute its gradient in every earlier residual block."""
+    x = x.apply_jax(_with_stored_gradient)
+    return aten.native_layer_norm(x, normalized_shape, weight, bias, eps)[0]
+
+
+@jax.custom_gradient
+def _with_stored_gradient(x: jax.Array) -> Any:
+    return x, lambda gradient: lowering.unfused(jnp.copy, gradient)
+
+
+def _relu(x: Any) -> torch.Tensor:
+    """`jax.nn.relu` has its own derivative, which would keep images from staying channels last."""
+    return x.apply_jax(lambda x: jnp.where(x <= 0, 0, x))
+
+
+def _hardtanh(x: Any, min_val: float = -1.0, max_val: float = 1.0) -> torch.Tensor:
+    """Includes ReLU6. In torchax, the gradient at the limits is a half instead of zero."""
+    return x.apply_jax(
+        lambda x: jnp.where(x <= min_val, min_val, jnp.where(x >= max_val, max_val, x))
+    )
+
+
+def _attention(
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    attn_mask: torch.Tensor | None = None,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    scale: float | None = None,
+    enable_gqa: bool = False,
+) -> torch.Tensor:
+    """`functional.scaled_dot_product_attention`. torchax gives NaN if a query has only masked keys."""
+    if enable_gqa:
+        key, value = (x.repeat_interleave(query.size(-3) // x.size(-3), -3) for x in (key, value))
+    scores: Any = query @ key.transpose(-2, -1)
+    scores = scores * (query.size(-1) ** -0.5 if scale is None else scale)
+    if is_causal:
+        attn_mask = torch.ones(scores.shape[-2:], dtype=torch.bool).tril()
+    if attn_mask is not None and attn_mask.dtype == torch.bool:
+        scores = scores.masked_fill(attn_mask.logical_not(), -torch.inf)
+    elif attn_mask is not None:
+        scores = scores + attn_mask
+    weights = scores.apply_jax(lambda x: jax.nn.softmax(x, where=x != -jnp.inf))
+    return functional.dropout(weights, dropout_p) @ value
+
+
+def _embedding(weight: Any, indices: Any, padding_idx: int = -1, *_: Any) -> torch.Tensor:
+    """In torchax, the row of the padding has a gradient."""
+    rows = weight.apply_jax(jnp.take, indices.jax(), axis=0)
+    if padding_idx < 0:
+        return rows
+    return torch.where((indices == padding_idx).unsqueeze(-1), rows.detach(), rows)
+
+
+def _embedding_bag(
+    weight: Any,
+    indices: Any,
+    offsets: Any,
+    scale_grad_by_freq: bool = False,
+    mode: int = 0,
+    sparse: bool = False,
+    per_sample_weights: Any = None,
+    include_last_offset: bool = False,
+    padding_idx: int = -1,
+) -> tuple[torch.Tensor, ...]:
+    """`torch.embedding_bag`, whose modes are the sum, the mean and the maximum."""
+    env, bags = weight._env, len(offsets) - include_last_offset
+    table, indices, offsets, factors = env.t2j_iso((weight, indices, offsets, per_sample_weights))
+    bag = jnp.searchsorted(offsets, jnp.arange(len(indices)), side="right") - 1
+    bag = jnp.where(indices == padding_idx, bags, bag)  # Rows beyond the last bag are dropped.
+    rows = table[indices] if factors is None else table[indices] * factors[:, None]
+    counts = jax.ops.segment_sum(jnp.ones_like(rows[:, :1]), bag, bags)
+    if mode == 2:
+        pooled = jnp.where(counts > 0, jax.ops.segment_max(rows, bag, bags), 0)
+    else:
+        pooled = jax.ops.segment_sum(rows, bag, bags) / (jnp.maximum(counts, 1) if mode else 1)
+    return env.j2t_iso((pooled, bag, counts, counts))  # Only autograd reads the other three.
+
+
+def _adaptive_max_pool(
+    axes: int, x: torch.Tensor, output_size: Any, return_indices: bool = False
+) -> torch.Tensor:
+    """Pools one axis after another, from the last, so that ties go to PyTorch's first maximum."""
+    sizes = [output_size] * axes if isinstance(output_size, int) else output_size
+    for axis in range(-1, -axes - 1, -1):
+        side = x.shape[axis]
+        size = sizes[axis] or side
+        limits = [(k * side // size, math.ceil((k + 1) * side / size)) for k in range(size)]
+        windows = [x.narrow(axis, start, end - start) for start, end in limits]
+        x = torch.stack([window.max(axis)[0] for window in windows], axis)
+    return x
+
+
+def _extreme(
+    find: Callable[..., jax.Array], x: Any, dim: int, keepdim: bool = False
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """`max` or `min` along an axis. In torchax, equal values share the gradient."""
+    places = find(x.jax(), axis=dim, keepdims=True)
+    is_chosen = jax.lax.broadcasted_iota(places.dtype, x.shape, dim % x.ndim) == places
+    values = jnp.where(is_chosen, x.jax(), 0).sum(dim, x.jax().dtype, keepdims=keepdim)
+    return x._env.j2t_iso((values, places if keepdim else places.squeeze(dim)))
+
+
+def _vector_norm(
+    x: Any, ord: float = 2, dim: Any = None, keepdim: bool = False, *, dtype: Any = None
+) -> torch.Tensor:
+    """In torchax, the gradient of a zero vector's norm is NaN. In PyTorch, it is zero."""
+
+    def of_array(x: jax.Array) -> jax.Array:
+        axes = tuple(dim or range(x.ndim))
+        is_zero = jnp.all(x == 0, axes, keepdims=True)
+        norms = jnp.linalg.vector_norm(jnp.where(is_zero, 1, x), axis=axes, keepdims=True, ord=ord)
+        norms = jnp.where(is_zero, 0, norms)
+        return norms if keepdim else norms.squeeze(axes)
+
+    return x.to(dtype or x.dtype).apply_jax(of_array)
+
+
+def _distances(x1: Any, x2: Any, p: float = 2.0, compute_mode: Any = None) -> torch.Tensor:
+    """`torch.cdist`, with the gradient of `_vector_norm`."""
+    return _vector_norm(x1.unsqueeze(-2) - x2.unsqueeze(-3), p, [-1])
+
+
+def _convolution(x: Any, weight: Any, bias: Any, *window: Any) -> torch.Tensor:
+    """torchax mixes up the groups of a transposed convolution."""
+    *others, is_transposed, output_padding, groups = window
+    if not is_transposed or groups == 1:
+        return x._env.j2t_iso(jaten._aten_convolution(*x._env.t2j_iso((x, weight, bias)), *window))
+    biases = [None] * groups if bias is None else bias.chunk(groups)
+    parts = zip(x.chunk(groups, 1), weight.chunk(groups), biases, strict=True)
+    return torch.cat([_convolution(*part, *others, True, output_padding, 1) for part in parts], 1)
+
+
+def _normal(mean: Any, std: Any = 1.0, size: Any = None, **options: Any) -> torch.Tensor:
+    """`torch.normal`, which passes no gradients."""
+    size = torch.broadcast_shapes(size or (), *(getattr(x, "shape", ()) for x in (mean, std)))
+    return (mean + std * torch.randn(size, dtype=options.get("dtype"))).detach()
+
+
+def _fill_normal(x: Any, mean: float = 0.0, std: float = 1.0, **options: Any) -> torch.Tensor:
+    return x.copy_(_normal(mean, std, x.shape))
+
+
+def _fill_exponential(x: Any, lambd: float = 1.0, generator: Any = None) -> torch.Tensor:
+    key = x._env.get_and_rotate_prng_key(generator)
+    return x.copy_(x._env.j2t_iso(jax.random.exponential(key, x.shape) / lambd))
+
+
+def _dirichlet(concentration: Any, generator: Any = None) -> torch.Tensor:
+    """Also gives the beta distribution, which mixup uses."""
+    key = concentration._env.get_and_rotate_prng_key(generator)
+    return concentration.apply_jax(functools.partial(jax.random.dirichlet, key))
+
+
+OPERATIONS: dict[Any, Callable[..., Any]] = {
+    functional.batch_norm: _batch_norm,
+    functional.group_norm: _group_norm,
+    functional.linear: _linear,
+    functional.layer_norm: _layer_norm,
+    functional.scaled_dot_product_attention: _attention,
+    functional.adaptive_max_pool1d: functools.partial(_adaptive_max_pool, 1),
+    functional.adaptive_max_pool2d: functools.partial(_adaptive_max_pool, 2),
+    functional.adaptive_max_pool3d: functools.partial(_adaptive_max_pool, 3),
+    torch.cdist: _distances,
+    aten._embedding_bag.default: _embedding_bag,
+    aten._embedding_bag_forward_only.default: _embedding_bag,
+    aten._sample_dirichlet.default: _dirichlet,
+    aten.convolution.default: _convolution,
+    aten.linalg_vector_norm.default: _vector_norm,
+    aten.exponential_.default: _fill_exponential,
+    aten.normal_.default: _fill_normal,
+    aten.normal.float_float: _normal,
+    aten.normal.float_Tensor: _normal,
+    aten.normal.Tensor_float: _normal,
+    aten.normal.Tensor_Tensor: _normal,
+    aten.embedding.default: _embedding,
+    aten.hardtanh.default: _hardtanh,
+    aten.max.dim: functools.partial(_extreme, jnp.argmax),
+    aten.min.dim: functools.partial(_extreme, jnp.argmin),
+    aten.relu.default: _relu,
+}
