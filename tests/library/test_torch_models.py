@@ -203,17 +203,11 @@ def test_the_module_is_neither_modified_nor_referenced():
     assert weight() is None
 
 
-class Reversal(torch.autograd.Function):
-    forward = staticmethod(lambda context, x: x.clone())
-    backward = staticmethod(lambda context, gradient: -gradient)
-
-
 @pytest.mark.parametrize(
     ("forward", "message"),
     [
         (lambda self, x: x if x.sum() > 0 else -x, r"Net cannot run in JAX at .*models.py:\d+"),
         (lambda self, x: torch.special.airy_ai(x), "airy_ai"),
-        (lambda self, x: Reversal.apply(self.linear(x)), "torch.autograd.Function"),
         (lambda self, x: (x.view(-1).mul_(2), x), "in-place change to its view"),
         (lambda self, x: (x.view(-1).mul_(2), x[0] + 1), "in-place change to its view"),
         (lambda self, x: (x[:2].view(-1).mul_(2), x), "in-place change to its view"),

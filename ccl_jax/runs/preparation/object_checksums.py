@@ -24,7 +24,7 @@ from ccl_jax.training.library.parameters import Layout
 PyTree = Any
 
 # The same object can trace other operations after one of these has changed.
-_TRACED_WITH = ("ccl_jax", "jax", "flax", "optax", "jax_settings")
+_TRACED_WITH = ("ccl_jax", "format", "jax", "flax", "optax", "jax_settings")
 
 
 def of(run: Run) -> dict[str, dict[str, str]]:

@@ -1,6 +1,6 @@
 """Runs PyTorch modules on JAX arrays with torchax, and compares the result with PyTorch's.
 
-Importing this package imports PyTorch. It also imports torchax, but leaves PyTorch's settings as they are.
+Importing this package imports PyTorch. It also imports torchax, without its changes to PyTorch.
 """
 
 import os
@@ -15,4 +15,4 @@ with (
     mock.patch.object(torch.backends.mha, "set_fastpath_enabled"),
     mock.patch.dict(os.environ),
 ):
-    import torchax  # noqa: F401
+    import torchax

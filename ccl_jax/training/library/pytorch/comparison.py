@@ -66,7 +66,9 @@ def check(
     with jax.core.eval_context(), jax.default_matmul_precision("highest"):
         comparison = _Comparison(skeleton, frozen, variables, _examples(inputs, rng))
         # Zeros, such as those of LoRA, would hide the layers before them.
-        params = {k: x if np.any(x) else _with_noise(x, rng) for k, x in jax.device_get(params).items()}
+        params = {
+            k: x if np.any(x) else _with_noise(x, rng) for k, x in jax.device_get(params).items()
+        }
         for layers in dict.fromkeys([in_training, frozenset()]):
             # Packed sequences have other shapes in JAX, so recurrent dropout cannot have the same draws.
             buffers = comparison.check(Mode(layers, has_recurrent_dropout=False), (params, buffers))
@@ -95,7 +97,7 @@ class _Comparison:
             disturbed = trial.theirs(nearby)
             changed = [k for k, x in self._reference.python_state().items() if x != before.get(k)]
             differences = functools.partial(self._differences, theirs=theirs, disturbed=disturbed)
-            if changed or any(differences(trial.theirs(variables))):
+            if changed or any(self._differences(trial.theirs(variables), theirs, theirs)):
                 self._refuse(_depends_on_python(changed))
             if not any(differences(trial.ours)):
                 break
@@ -118,7 +120,9 @@ class _Comparison:
         inputs, arrays = self._inputs, {**self._frozen, **variables[0], **variables[1]}
         key, rng = jax.random.key(0), np.random.default_rng(0)
         shapes = jax.eval_shape(lambda *x: self._skeleton.call(*x, mode), arrays, inputs, key)
-        weights = [rng.standard_normal(x.shape, np.float32) for x in jax.tree.leaves(shapes.outputs)]
+        weights = [
+            rng.standard_normal(x.shape, np.float32) for x in jax.tree.leaves(shapes.outputs)
+        ]
         with self._skeleton.one_message():
             results = self._run(mode, self._frozen, variables, inputs, key, weights)
         ours, draws, pads_to_longest = jax.device_get(results)
@@ -152,13 +156,14 @@ class _Comparison:
         self, ours: Results, theirs: Results, disturbed: Results
     ) -> Iterator[tuple[str, Any]]:
         """Yields the field and the key of each array that differs."""
-        for field, *groups in zip(Results._fields, ours, theirs, disturbed, strict=True):
-            sizes = {key: _norm(x) for key, x in groups[1].items()}
-            floor = _NEGLIGIBLE * max(sizes.values(), default=0) if field == "gradients" else 0
-            for key, expected in groups[1].items():
+        for field in Results._fields:
+            actual, expected, nearby = (getattr(x, field) for x in (ours, theirs, disturbed))
+            sizes = {key: _norm(x) for key, x in expected.items()}
+            floor = _NEGLIGIBLE * max(sizes.values()) if field == "gradients" else 0
+            for key, x in expected.items():
+                error = _distance(x, actual.get(key, ()))
                 allowed = self._tolerance * max(sizes[key], floor)
-                allowed += 3 * _distance(expected, groups[2].get(key, expected))
-                if _distance(expected, groups[0].get(key, ())) > allowed:
+                if error > allowed and error > allowed + 3 * _distance(x, nearby.get(key, x)):
                     yield field, key
 
     def _describe(self, mode: Mode, variables: Variables) -> str:

@@ -64,7 +64,9 @@ for _kind in (Tensor, View):
     _kind.requires_grad_ = lambda self, requires_grad=True: self
     _kind.retain_grad = lambda self: None
     _kind.register_hook = gradients.register_hook
-    _kind.new_tensor = lambda self, data, dtype=None, **_: torch.tensor(data).to(dtype or self.dtype)
+    _kind.new_tensor = lambda self, data, dtype=None, **_: torch.tensor(data).to(
+        dtype or self.dtype
+    )
 # Some operations of torchax read this attribute from slices too.
 View._elem = property(View.jax, View.update)
 

@@ -51,7 +51,9 @@ def _group_norm(
     x: Any, num_groups: int, weight: Any = None, bias: Any = None, eps: float = 1e-5
 ) -> torch.Tensor:
     """`functional.group_norm`. torchax's reshape would keep images from staying channels last."""
-    scale, shift = x._env.t2j_iso((1.0 if weight is None else weight, 0.0 if bias is None else bias))
+    scale, shift = x._env.t2j_iso(
+        (1.0 if weight is None else weight, 0.0 if bias is None else bias)
+    )
     last = _with_stored_gradient(jnp.moveaxis(x.jax(), 1, -1))
     wide = last.astype(jnp.promote_types(last.dtype, jnp.float32))
     rows = wide.reshape(len(wide), 1, -1, wide.shape[-1])
@@ -63,7 +65,11 @@ def _group_norm(
 def _linear(input: Any, weight: Any, bias: Any = None) -> torch.Tensor:
     """`functional.linear`. In torchax, the gradient of large weights is transposed in every step."""
     x, matrix, shift = input._env.t2j_iso((input, weight, bias))
-    y = products.with_weights_first(x, matrix) if lowering.uses_cpu_kernels() else jnp.inner(x, matrix)
+    y = (
+        products.with_weights_first(x, matrix)
+        if lowering.uses_cpu_kernels()
+        else jnp.inner(x, matrix)
+    )
     return input._env.j2t_iso(y if shift is None else y + shift)
 
 
@@ -175,7 +181,7 @@ def _extreme(
 
 
 def _vector_norm(
-    x: Any, ord: float = 2, dim: Any = None, keepdim: bool = False, *, dtype: Any = None
+    x: Any, ord: Any = 2, dim: Any = None, keepdim: bool = False, *, dtype: Any = None
 ) -> torch.Tensor:
     """In torchax, the gradient of a zero vector's norm is NaN. In PyTorch, it is zero."""
 
@@ -191,6 +197,8 @@ def _vector_norm(
 
 def _distances(x1: Any, x2: Any, p: float = 2.0, compute_mode: Any = None) -> torch.Tensor:
     """`torch.cdist`, with the gradient of `_vector_norm`."""
+    # If XLA recomputed the inputs, the distance of a point to itself would not always be zero.
+    x1, x2 = (x.apply_jax(functools.partial(lowering.unfused, jnp.copy)) for x in (x1, x2))
     return _vector_norm(x1.unsqueeze(-2) - x2.unsqueeze(-3), p, [-1])
 
 

@@ -48,7 +48,7 @@ def _direction(
     reverse: bool,
 ) -> tuple[State, jax.Array]:
     """Runs one direction of one layer over `x`, which is `[steps, batch, features]`."""
-    biases = [x for x in weights if x.ndim == 1] or [0.0, 0.0]
+    biases: list[Any] = [x for x in weights if x.ndim == 1] or [0.0, 0.0]
     of_input, of_hidden, *projection = (x.T for x in weights if x.ndim == 2)
 
     def step(state: State, inputs: tuple[jax.Array, jax.Array | None]) -> tuple[State, jax.Array]:
@@ -130,9 +130,9 @@ def _pad(
     env, is_real = data._env, sizes.is_real()
     env.pads_to_longest |= isinstance(length, _Longest)
     steps = data.jax().reshape(*is_real.shape, *data.shape[1:])
-    value = jnp.asarray(value, steps.dtype)
-    steps = jnp.where(jnp.expand_dims(is_real, range(2, steps.ndim)), steps, value)
-    steps = jax.lax.pad(steps, value, [(0, length - len(steps), 0)] + [(0, 0, 0)] * (data.ndim))
+    padding = jnp.asarray(value, steps.dtype)
+    steps = jnp.where(jnp.expand_dims(is_real, range(2, steps.ndim)), steps, padding)
+    steps = jax.lax.pad(steps, padding, [(0, length - len(steps), 0)] + [(0, 0, 0)] * data.ndim)
     return env.j2t_iso((steps.swapaxes(0, 1) if batch_first else steps, is_real.sum(axis=0)))
 
 

@@ -40,7 +40,9 @@ class Results(NamedTuple):
 class Reference:
     """One copy of a module in PyTorch. Its Python attributes persist between calls."""
 
-    def __init__(self, skeleton: Skeleton, arrays: Mapping[str, Any], trained: Sequence[str]) -> None:
+    def __init__(
+        self, skeleton: Skeleton, arrays: Mapping[str, Any], trained: Sequence[str]
+    ) -> None:
         tensors = {name: _to_torch(x).requires_grad_(name in trained) for name, x in arrays.items()}
         self._module = skeleton.with_tensors(tensors)
         self._head = skeleton.head
@@ -86,7 +88,7 @@ class Reference:
         """Returns the values outside of tensors that a call could change, by their description."""
         state: dict[str, Any] = {
             "the state of Python's random numbers": random.getstate(),
-            "the state of NumPy's random numbers": np.random.get_state(),  # noqa: NPY002
+            "the state of NumPy's random numbers": np.random.get_state(),
         }
         for path, layer in self._module.named_modules():
             for name, value in vars(layer).items():

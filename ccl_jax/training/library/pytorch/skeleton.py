@@ -161,7 +161,9 @@ def forward(
     if isinstance(outputs, Mapping):
         outputs = outputs.get("logits", dict(outputs))
     if head is not None and not features:
-        raise _HeadNotCalledError(f"The module does not call its layer {head!r}. Pass another head.")
+        raise _HeadNotCalledError(
+            f"The module does not call its layer {head!r}. Pass another head."
+        )
     return (features[-1], outputs) if features else outputs, layers
 
 
