@@ -33,6 +33,8 @@ PyTree = Any
 # gained.
 _FEWEST_IMAGES = 8
 _TIMES_PARAMETERS = 12
+# A recurrent layer works on one position at a time, so its products need more samples to be fast.
+_FEWEST_SEQUENCES = 32
 
 # On every platform, larger batches are split, so that memory does not grow with the batch size.
 _MOST_SAMPLES = 256
@@ -284,9 +286,12 @@ def _microbatches(
     if max(fewest, most) < 2:
         return 1
     variables = (params, {} if model_state is None else model_state)
-    activations = activation_bytes(as_functional(model), variables, inputs)
+    program = _forward_program(as_functional(model), variables, inputs)
+    activations = jaxprs.activation_bytes(program)
     if activations < memory.LARGE:
         return 1
+    if any(x.primitive.name == "scan" for x in jaxprs.walk(program, enter_custom_rules=False)):
+        most = min(most, batch_size // _FEWEST_SEQUENCES)
     parameters = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
     most = min(most, activations // (_TIMES_PARAMETERS * max(parameters, 1)))
     fastest = max(n for n in range(1, max(1, most) + 1) if batch_size % n == 0)
@@ -297,5 +302,10 @@ def activation_bytes(
     model: FunctionalModel, variables: tuple[PyTree, PyTree], inputs: PyTree
 ) -> int:
     """The total size of all intermediate results of one forward pass."""
-    program = jax.make_jaxpr(model.forward)(*jax.eval_shape(lambda: (variables, inputs)))
-    return jaxprs.activation_bytes(program)
+    return jaxprs.activation_bytes(_forward_program(model, variables, inputs))
+
+
+def _forward_program(
+    model: FunctionalModel, variables: tuple[PyTree, PyTree], inputs: PyTree
+) -> jaxprs.Program:
+    return jax.make_jaxpr(model.forward)(*jax.eval_shape(lambda: (variables, inputs)))

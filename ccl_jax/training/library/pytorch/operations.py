@@ -12,54 +12,9 @@ from torch.nn import functional
 from torchax.ops import jaten
 
 from ccl_jax import lowering
-from ccl_jax.models import norm
 from ccl_jax.models.kernels import products
 
 aten = torch.ops.aten
-
-
-def _batch_norm(
-    x: Any,
-    running_mean: Any,
-    running_var: Any,
-    weight: Any = None,
-    bias: Any = None,
-    training: bool = False,
-    momentum: float = 0.1,
-    eps: float = 1e-5,
-) -> torch.Tensor:
-    """`functional.batch_norm`. torchax does not update the running statistics."""
-    env = x._env
-    scale, shift, mean, variance = env.t2j_iso((weight, bias, running_mean, running_var))
-    scale, shift = 1.0 if scale is None else scale, 0.0 if shift is None else shift
-    last = _with_stored_gradient(jnp.moveaxis(x.jax(), 1, -1))
-    wide = last.astype(jnp.promote_types(last.dtype, jnp.float32))
-    if training:
-        axes = tuple(range(last.ndim - 1))
-        mean = wide.mean(axes)
-        variance = jnp.square(wide - mean).mean(axes)
-    normalized = (wide - mean) * (scale * jax.lax.rsqrt(variance + eps)) + shift
-    if training and running_mean is not None:
-        count = math.prod(last.shape[:-1])
-        unbiased = variance * (count / max(count - 1, 1))
-        for running, new in ((running_mean, mean), (running_var, unbiased)):
-            running.copy_(running.lerp(env.j2t_iso(jax.lax.stop_gradient(new)), momentum))
-    return env.j2t_iso(jnp.moveaxis(normalized.astype(last.dtype), -1, 1))
-
-
-def _group_norm(
-    x: Any, num_groups: int, weight: Any = None, bias: Any = None, eps: float = 1e-5
-) -> torch.Tensor:
-    """`functional.group_norm`. torchax's reshape would keep images from staying channels last."""
-    scale, shift = x._env.t2j_iso(
-        (1.0 if weight is None else weight, 0.0 if bias is None else bias)
-    )
-    last = _with_stored_gradient(jnp.moveaxis(x.jax(), 1, -1))
-    wide = last.astype(jnp.promote_types(last.dtype, jnp.float32))
-    rows = wide.reshape(len(wide), 1, -1, wide.shape[-1])
-    mean, variance = norm.group_moments(rows, num_groups)
-    normalized = (rows - mean) * (scale * jax.lax.rsqrt(variance + eps)) + shift
-    return x._env.j2t_iso(jnp.moveaxis(normalized.reshape(last.shape).astype(last.dtype), -1, 1))
 
 
 def _linear(input: Any, weight: Any, bias: Any = None) -> torch.Tensor:
@@ -71,19 +26,6 @@ def _linear(input: Any, weight: Any, bias: Any = None) -> torch.Tensor:
         else jnp.inner(x, matrix)
     )
     return input._env.j2t_iso(y if shift is None else y + shift)
-
-
-def _layer_norm(
-    x: Any, normalized_shape: Any, weight: Any = None, bias: Any = None, eps: float = 1e-5
-) -> torch.Tensor:
-    """`functional.layer_norm`. XLA would recompute its gradient in every earlier residual block."""
-    x = x.apply_jax(_with_stored_gradient)
-    return aten.native_layer_norm(x, normalized_shape, weight, bias, eps)[0]
-
-
-@jax.custom_gradient
-def _with_stored_gradient(x: jax.Array) -> Any:
-    return x, lambda gradient: lowering.unfused(jnp.copy, gradient)
 
 
 def _relu(x: Any) -> torch.Tensor:
@@ -234,10 +176,7 @@ def _dirichlet(concentration: Any, generator: Any = None) -> torch.Tensor:
 
 
 OPERATIONS: dict[Any, Callable[..., Any]] = {
-    functional.batch_norm: _batch_norm,
-    functional.group_norm: _group_norm,
     functional.linear: _linear,
-    functional.layer_norm: _layer_norm,
     functional.scaled_dot_product_attention: _attention,
     functional.adaptive_max_pool1d: functools.partial(_adaptive_max_pool, 1),
     functional.adaptive_max_pool2d: functools.partial(_adaptive_max_pool, 2),
