@@ -282,8 +282,11 @@ def test_a_private_step_clips_the_gradient_of_each_example():
 def test_the_documented_way_to_copy_the_result_back():
     module = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3), nn.Linear(3, 2))
     model, params, state = ccl_jax.from_torch(module)
-    params, state = jax.tree.map(lambda x: x + 1, (params, state))
-    module.load_state_dict(jax.tree.map(torch.from_dlpack, params | state), strict=False)
+    # The consensus of a sharded state lies on all devices, which `torch.from_dlpack` refuses.
+    everywhere = jax.NamedSharding(jax.sharding.Mesh(np.array(jax.devices()), "agents"), jax.P())
+    params, state = jax.device_put(jax.tree.map(lambda x: x + 1, (params, state)), everywhere)
+    weights = jax.tree.map(lambda x: torch.tensor(np.asarray(x)), params | state)
+    module.load_state_dict(weights, strict=False)
     assert_close(model.evaluate(params, state, X), module.eval()(torch.tensor(X)))
 
 

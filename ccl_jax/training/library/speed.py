@@ -40,7 +40,7 @@ def vmap_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def with_fast_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
-    """Replaces the 2D convolutions in a function by this package's faster CPU kernels.
+    """Replaces the convolutions in a function, in any layout, by faster CPU kernels.
 
     Recurrent layers also store fewer values for their gradient. The results are equal up to rounding,
     and on other platforms nothing changes. `make_train_step` and `compute_cross_features` apply this

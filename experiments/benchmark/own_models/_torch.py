@@ -27,7 +27,8 @@ class Apply(nn.Module):
         self.forward = function
 
 
-def _layers(name: str, width: int) -> list[nn.Module]:
+def layers_of(name: str, width: int) -> list[nn.Module]:
+    """Returns the layers of one of the architectures."""
     if name == "convolutional":
         # A permuted view of the images is in PyTorch's channels-last format.
         layers: list[nn.Module] = [Apply(lambda images: images.movedim(-1, 1))]
@@ -55,10 +56,10 @@ def _gossip(stacked: torch.Tensor) -> torch.Tensor:
 
 
 def steps(
-    name: str, width: int, inputs: np.ndarray, labels: np.ndarray, learning_rate: float
+    model: nn.Module, inputs: np.ndarray, labels: np.ndarray, learning_rate: float
 ) -> dict[str, Callable[[int], None]]:
     """Returns `run(steps)` for a loop over the agents, and for `vmap` if the model supports it."""
-    model, agents = nn.Sequential(*_layers(name, width)), len(inputs)
+    agents = len(inputs)
     x, y = torch.from_numpy(inputs), torch.from_numpy(labels).long()
     initial = {key: torch.stack([p.detach()] * agents) for key, p in model.named_parameters()}
 
@@ -81,5 +82,6 @@ def steps(
         for _ in range(count):
             update({key: _gossip(p) for key, p in initial.items()})
 
-    forms = {"loop": update_in_turn} | ({} if name == "LSTM" else {"vmap": update_at_once})
+    is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in model.modules())
+    forms = {"loop": update_in_turn} | ({} if is_recurrent else {"vmap": update_at_once})
     return {form: functools.partial(run, update) for form, update in forms.items()}

@@ -118,7 +118,8 @@ def measure(case: Case) -> dict[str, Any]:
     params = jax.jit(model.init)(jax.random.key(0), batch[0][0])
     ours = {"ours": _library_steps(model, params, batch)}
     estimate = workload.alternate(ours, 3, 1)["ours"].median
-    theirs = _torch.steps(case.model, case.width, *batch, LEARNING_RATE)
+    module = torch.nn.Sequential(*_torch.layers_of(case.model, case.width))
+    theirs = _torch.steps(module, *batch, LEARNING_RATE)
     times = workload.alternate(ours | theirs, ROUNDS, max(1, round(SECONDS_PER_ROUND / estimate)))
     fastest = min(theirs, key=lambda form: times[form].median)
     peak_gflops = workload.matmul_gflops("float32")
