@@ -176,6 +176,11 @@ DETERMINISTIC = {
     "zero_norm": (VECTORS, lambda: of_function(lambda x: (x - x).norm(dim=1) + x.norm())),
     "distances": (VECTORS, lambda: of_function(lambda x: torch.cdist(x, x))),
     "cosine": (VECTORS, lambda: of_function(lambda x: torch.cosine_similarity(x, x.flip(0)))),
+    "cumulative": (VECTORS, lambda: of_layer(nn.BatchNorm1d(6, momentum=None))),
+    "instance": (
+        IMAGES,
+        lambda: of_layer(nn.InstanceNorm2d(4, affine=True, track_running_stats=True)),
+    ),
     "convolutional": (IMAGES, convolutional),
     "signal": (SEQUENCES, lambda: of_layer(nn.Conv1d(5, 3, 3, 2, 1))),
     "dilated": (IMAGES, lambda: of_layer(nn.Conv2d(4, 2, 3, 2, 2, dilation=2))),
@@ -208,6 +213,49 @@ def test_random_operations_pass_the_check_and_have_the_distribution_of_pytorch(d
     theirs = module(torch.tensor(ones)).detach().numpy()
     assert np.any(ours != other)
     assert (ours.mean(), ours.std()) == pytest.approx((theirs.mean(), theirs.std()), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["relu", "relu6", "leaky_relu", "hardtanh", "hardswish", "hardsigmoid", "elu", "softshrink"],
+)
+def test_activations_have_the_gradient_of_pytorch_at_their_kinks(name):
+    assert_same_at_kinks(getattr(functional, name))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda x: x.abs() + x.clamp(0, 1) + 2 * x.clamp_min(0) + 4 * x.clamp_max(3),
+        lambda x: x.clone().clamp_(min=0) + torch.clamp(x, torch.zeros(9), torch.ones(9)),
+        lambda x: functional.prelu(x, torch.tensor([0.3])) + torch.maximum(x, x.flip(1)),
+        lambda x: x.max(0)[0] + 2 * x.amin(0) + x.max(),
+        lambda x: x.std(0) + x[:, 4].norm() + x[:, 4].norm(p=1),
+    ],
+    ids=["clamp", "clamp_tensors", "prelu", "extremes", "spread"],
+)
+def test_functions_have_the_gradient_of_pytorch_at_ties(function):
+    assert_same_at_kinks(function)
+
+
+def assert_same_at_kinks(function):
+    module = Net(lambda self, x: function(self.points))
+    module.points = nn.Parameter(torch.tensor([[-6, -3, -1, -0.5, 0, 0.5, 1, 3, 6]] * 2))
+    model, params, state = ccl_jax.from_torch(module)
+    gradients = jax.grad(lambda params: model.evaluate(params, state, VECTORS).sum())(params)
+    function(module.points).sum().backward()
+    np.testing.assert_allclose(gradients["points"], module.points.grad, atol=1e-5)
+
+
+def test_unused_layers_an_attribute_p_and_a_hook_on_the_head_are_accepted():
+    module = Net(
+        lambda self, x: self.head(x * self.p), head=nn.Linear(6, 2), unused=nn.Linear(2, 2)
+    )
+    module.p = nn.Parameter(torch.ones(6))
+    module.head.register_full_backward_hook(lambda _, inputs, __: (-inputs[0],))
+    model, params, state = ccl_jax.from_torch(module, head="head")
+    init, _ = ccl_jax.make_train_step(model, ccl_jax.graphs.make("ring", 3), learning_rate=0.1)
+    assert init(params, VECTORS, state).params.keys() == params.keys()
 
 
 def test_a_recurrent_layer_is_one_loop_whatever_the_length():
@@ -249,6 +297,16 @@ def test_statistics_in_a_plain_attribute_are_refused_in_evaluation_mode():
         check(Net(forward, mean=0), VECTORS)
 
 
+def test_a_value_that_is_kept_from_the_first_call_is_refused():
+    def forward(self, x):
+        if self.mean is None:
+            self.mean = x.detach().mean(0)
+        return x - self.mean
+
+    with pytest.raises(ValueError, match="values that outlast a call"):
+        check(Net(forward, mean=None), VECTORS)
+
+
 def counting(self, x):
     self.calls += 1
     return x * (self.calls > 1000)
@@ -271,9 +329,10 @@ def test_state_in_python_is_refused(forward, message):
         check(Net(forward, calls=0), VECTORS)
 
 
-def test_a_result_that_depends_on_the_longest_sequence_is_refused():
+@pytest.mark.parametrize("pool", [torch.mean, torch.amax, torch.amin])
+def test_a_result_that_depends_on_the_longest_sequence_is_refused(pool):
     with pytest.raises(ValueError, match="Pass total_length"):
-        check(packed(lambda steps, _: steps.mean(1)), TOKENS)
+        check(packed(lambda steps, _: pool(steps, 1)), TOKENS)
 
 
 def test_the_check_leaves_the_module_and_its_random_numbers_alone():

@@ -115,6 +115,7 @@ def mode_problems(module: Any) -> Iterator[str]:
     in_evaluation = {
         name: not layer.training
         for name, layer in module.named_modules()
-        if getattr(layer, "track_running_stats", False) or getattr(layer, "p", 0)
+        if getattr(layer, "track_running_stats", False)
+        or ("Dropout" in type(layer).__name__ and getattr(layer, "p", 0))
     }
     return evaluation_mode_problems(in_evaluation, "module.train()")

@@ -13,7 +13,7 @@ import numpy as np
 import scipy.linalg
 
 from ccl_jax import lowering
-from ccl_jax.training.library.pytorch.reference import LongerPadding, Reference, Results
+from ccl_jax.training.library.pytorch.reference import Padding, Reference, Results
 from ccl_jax.training.library.pytorch.skeleton import Mode, Skeleton
 from ccl_jax.training.library.speed import with_fast_convolutions
 
@@ -41,7 +41,7 @@ class _Trial(NamedTuple):
     """The results in JAX, and the function that returns PyTorch's for some variables."""
 
     ours: Results
-    theirs: Callable[[Variables], Results]
+    theirs: Callable[..., Results]
     pads_to_longest: bool
 
 
@@ -92,26 +92,34 @@ class _Comparison:
         """Returns the buffers after a call, or raises ValueError."""
         for attempt in range(_ATTEMPTS):
             trial, nearby = self._trial(mode, variables), _disturbed(variables, attempt)
+            if (
+                not attempt
+            ):  # What the module keeps from its first call must not affect the later ones.
+                trial.theirs((_halved(variables[0]), variables[1]), inputs=_halved(self._inputs))
             theirs = trial.theirs(variables)
             before = self._reference.python_state()
             disturbed = trial.theirs(nearby)
             changed = [k for k, x in self._reference.python_state().items() if x != before.get(k)]
-            differences = functools.partial(self._differences, theirs=theirs, disturbed=disturbed)
             if changed or any(self._differences(trial.theirs(variables), theirs, theirs)):
                 self._refuse(_depends_on_python(changed))
-            if not any(differences(trial.ours)):
+            if not any(self._differences(trial.ours, theirs, disturbed)):
                 break
             variables = nearby
         else:
             self._refuse(self._describe(mode, variables))
-        if trial.pads_to_longest:
-            longer = theirs
-            # A module that fails with a longer result would also fail with a shorter one.
-            with contextlib.suppress(ValueError), LongerPadding():
-                longer = trial.theirs(variables)
-            if any(differences(longer)):
-                self._refuse(_DEPENDS_ON_PADDING)
+        if trial.pads_to_longest and any(
+            self._depends_on_padding(trial, variables, x) for x in (1, -1)
+        ):
+            self._refuse(_DEPENDS_ON_PADDING)
         return trial.ours.buffers
+
+    def _depends_on_padding(self, trial: _Trial, variables: Variables, sign: int) -> bool:
+        with Padding(0, sign):
+            usual = trial.theirs(variables)
+        # A module that fails with a longer result would also fail with a shorter one.
+        with contextlib.suppress(ValueError), Padding(1, sign):
+            return any(self._differences(trial.theirs(variables), usual, usual))
+        return False
 
     def _refuse(self, problem: str) -> NoReturn:
         raise ValueError(f"{type(self._skeleton.module).__name__} {problem}")
@@ -190,7 +198,8 @@ class _Comparison:
         name = "training" if mode.in_training else "evaluation"
         return (
             f"gives other results in JAX than in PyTorch, in {name} mode. The first "
-            f"difference is in {what}. Write that part with other operations."
+            f"difference is in {what}. Write that part with other operations, and keep "
+            "values that outlast a call in buffers."
         )
 
     def _layer(self, name: str) -> str:
@@ -256,6 +265,10 @@ def _disturbed(variables: Variables, seed: int) -> Variables:
         return np.asarray(x * (1 + _DISTURBANCE * noise), x.dtype)
 
     return jax.tree.map(disturbed, variables[0]), variables[1]
+
+
+def _halved(arrays: PyTree) -> PyTree:
+    return jax.tree.map(lambda x: np.asarray(x / 2, x.dtype) if _is_float(x) else x, arrays)
 
 
 def _is_float(x: Any) -> bool:

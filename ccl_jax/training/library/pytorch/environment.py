@@ -17,7 +17,7 @@ from torchax.ops import mappings, op_base, ops_registry
 from torchax.tensor import OperatorNotFound, Tensor
 from torchax.view import NarrowInfo, View
 
-from ccl_jax.training.library.pytorch import gradients, normalization, operations, recurrent
+from ccl_jax.training.library.pytorch import gradients, kinks, normalization, operations, recurrent
 
 PyTree = Any
 
@@ -84,7 +84,7 @@ class Environment(torchax.tensor.Environment):
         with jax.ensure_compile_time_eval():
             super().__init__()
         self.override_op_definition(aten.detach.default, _detach)
-        for table in (normalization, operations, recurrent):
+        for table in (kinks, normalization, operations, recurrent):
             for operation, function in table.OPERATIONS.items():
                 self.override_op_definition(operation, function)
         self.draws: list[jax.Array] = []

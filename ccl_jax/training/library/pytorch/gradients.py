@@ -94,7 +94,7 @@ def has_layer_hooks(layer: torch.nn.Module) -> bool:
 
 
 def replace_layer_hooks(layer: torch.nn.Module, shapes: list[Any]) -> None:
-    """Replaces a layer's backward hooks, which need PyTorch's autograd, by forward hooks.
+    """Replaces a layer's backward hooks, which need PyTorch's autograd.
 
     A hook changes the gradients of the inputs, but also reads those of the outputs. These travel to it
     as the gradients of zeros, which must exist before the layer runs. So the model is traced twice.
@@ -113,7 +113,7 @@ def replace_layer_hooks(layer: torch.nn.Module, shapes: list[Any]) -> None:
         return
     calls, carriers = iter(shapes), []
 
-    def before(layer: torch.nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+    def before(inputs: tuple[Any, ...]) -> tuple[Any, ...]:
         outputs, count = [make() for make in next(calls)], len(_arrays(inputs))
 
         def backward(gradients: Arrays) -> Arrays:
@@ -140,7 +140,9 @@ def replace_layer_hooks(layer: torch.nn.Module, shapes: list[Any]) -> None:
         hooked = _with_backward(_arrays(outputs) + carriers.pop(), _arrays(outputs), backward)
         return _like(result, _tensors(outputs, hooked))
 
-    layer.register_forward_pre_hook(before)
+    # As in PyTorch, the inputs pass through all forward pre-hooks first.
+    forward = layer.forward
+    layer.forward = lambda *inputs, **options: forward(*before(inputs), **options)
     layer.register_forward_hook(after)
 
 

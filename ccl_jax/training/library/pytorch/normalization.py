@@ -1,4 +1,4 @@
-"""Batch, group and layer normalization, in forms that XLA computes fast."""
+"""Batch, group, instance and layer normalization, in forms that XLA computes fast."""
 
 import functools
 import math
@@ -20,19 +20,19 @@ def _batch_norm(
     weight: Any = None,
     bias: Any = None,
     training: bool = False,
-    momentum: float = 0.1,
+    momentum: Any = 0.1,
     eps: float = 1e-5,
 ) -> torch.Tensor:
     """`functional.batch_norm`. torchax does not update the running statistics."""
     env = x._env
     arrays = env.t2j_iso((x, weight, bias, running_mean, running_var))
-    y, statistics = env.j2t_iso(_of_arrays(*arrays, training, momentum, eps))
+    y, statistics = env.j2t_iso(_of_arrays(*arrays, training, env.t2j_iso(momentum), eps))
     for running, new in zip((running_mean, running_var), statistics, strict=False):
         running.copy_(new)
     return y
 
 
-@functools.partial(jax.jit, static_argnums=(5, 6, 7), inline=True)
+@functools.partial(jax.jit, static_argnums=(5, 7), inline=True)
 def _of_arrays(
     x: jax.Array,
     scale: Any,
@@ -40,7 +40,7 @@ def _of_arrays(
     running_mean: Any,
     running_var: Any,
     training: bool,
-    momentum: float,
+    momentum: Any,
     eps: float,
 ) -> tuple[jax.Array, tuple[jax.Array, ...]]:
     """Returns the result of batch norm, and its running statistics if they change."""
@@ -104,6 +104,31 @@ def _group_norm(
     return x._env.j2t_iso(jnp.moveaxis(y.astype(x.jax().dtype), -1, 1))
 
 
+def _instance_norm(
+    x: Any,
+    running_mean: Any = None,
+    running_var: Any = None,
+    weight: Any = None,
+    bias: Any = None,
+    use_input_stats: bool = True,
+    momentum: float = 0.1,
+    eps: float = 1e-5,
+) -> torch.Tensor:
+    """`functional.instance_norm`, which is group norm with one channel in each group."""
+    if not use_input_stats:
+        return _batch_norm(x, running_mean, running_var, weight, bias, eps=eps)
+    if running_mean is not None:
+        pixels = x.detach().flatten(2)
+        running_mean.lerp_(pixels.mean(2).mean(0), momentum)
+        running_var.lerp_(pixels.var(2).mean(0), momentum)
+    return _group_norm(x, x.shape[1], weight, bias, eps)
+
+
+def average_cumulatively(layer: Any, inputs: Any) -> None:
+    """A forward pre-hook for batch norm without momentum, which would read its counter in Python."""
+    layer.momentum = 1 / (layer.num_batches_tracked + 1.0)
+
+
 def _layer_norm(
     x: Any, normalized_shape: Any, weight: Any = None, bias: Any = None, eps: float = 1e-5
 ) -> torch.Tensor:
@@ -121,5 +146,6 @@ def _with_stored_gradient(x: jax.Array) -> Any:
 OPERATIONS: dict[Any, Callable[..., Any]] = {
     functional.batch_norm: _batch_norm,
     functional.group_norm: _group_norm,
+    functional.instance_norm: _instance_norm,
     functional.layer_norm: _layer_norm,
 }

@@ -28,18 +28,6 @@ def _linear(input: Any, weight: Any, bias: Any = None) -> torch.Tensor:
     return input._env.j2t_iso(y if shift is None else y + shift)
 
 
-def _relu(x: Any) -> torch.Tensor:
-    """`jax.nn.relu` has its own derivative, which would keep images from staying channels last."""
-    return x.apply_jax(lambda x: jnp.where(x <= 0, 0, x))
-
-
-def _hardtanh(x: Any, min_val: float = -1.0, max_val: float = 1.0) -> torch.Tensor:
-    """Includes ReLU6. In torchax, the gradient at the limits is a half instead of zero."""
-    return x.apply_jax(
-        lambda x: jnp.where(x <= min_val, min_val, jnp.where(x >= max_val, max_val, x))
-    )
-
-
 def _attention(
     query: torch.Tensor,
     key: torch.Tensor,
@@ -112,38 +100,6 @@ def _adaptive_max_pool(
     return x
 
 
-def _extreme(
-    find: Callable[..., jax.Array], x: Any, dim: int, keepdim: bool = False
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """`max` or `min` along an axis. In torchax, equal values share the gradient."""
-    places = find(x.jax(), axis=dim, keepdims=True)
-    is_chosen = jax.lax.broadcasted_iota(places.dtype, x.shape, dim % x.ndim) == places
-    values = jnp.where(is_chosen, x.jax(), 0).sum(dim, x.jax().dtype, keepdims=keepdim)
-    return x._env.j2t_iso((values, places if keepdim else places.squeeze(dim)))
-
-
-def _vector_norm(
-    x: Any, ord: Any = 2, dim: Any = None, keepdim: bool = False, *, dtype: Any = None
-) -> torch.Tensor:
-    """In torchax, the gradient of a zero vector's norm is NaN. In PyTorch, it is zero."""
-
-    def of_array(x: jax.Array) -> jax.Array:
-        axes = tuple(dim or range(x.ndim))
-        is_zero = jnp.all(x == 0, axes, keepdims=True)
-        norms = jnp.linalg.vector_norm(jnp.where(is_zero, 1, x), axis=axes, keepdims=True, ord=ord)
-        norms = jnp.where(is_zero, 0, norms)
-        return norms if keepdim else norms.squeeze(axes)
-
-    return x.to(dtype or x.dtype).apply_jax(of_array)
-
-
-def _distances(x1: Any, x2: Any, p: float = 2.0, compute_mode: Any = None) -> torch.Tensor:
-    """`torch.cdist`, with the gradient of `_vector_norm`."""
-    # If XLA recomputed the inputs, the distance of a point to itself would not always be zero.
-    x1, x2 = (x.apply_jax(functools.partial(lowering.unfused, jnp.copy)) for x in (x1, x2))
-    return _vector_norm(x1.unsqueeze(-2) - x2.unsqueeze(-3), p, [-1])
-
-
 def _convolution(x: Any, weight: Any, bias: Any, *window: Any) -> torch.Tensor:
     """torchax mixes up the groups of a transposed convolution."""
     *others, is_transposed, output_padding, groups = window
@@ -181,12 +137,10 @@ OPERATIONS: dict[Any, Callable[..., Any]] = {
     functional.adaptive_max_pool1d: functools.partial(_adaptive_max_pool, 1),
     functional.adaptive_max_pool2d: functools.partial(_adaptive_max_pool, 2),
     functional.adaptive_max_pool3d: functools.partial(_adaptive_max_pool, 3),
-    torch.cdist: _distances,
     aten._embedding_bag.default: _embedding_bag,
     aten._embedding_bag_forward_only.default: _embedding_bag,
     aten._sample_dirichlet.default: _dirichlet,
     aten.convolution.default: _convolution,
-    aten.linalg_vector_norm.default: _vector_norm,
     aten.exponential_.default: _fill_exponential,
     aten.normal_.default: _fill_normal,
     aten.normal.float_float: _normal,
@@ -194,8 +148,4 @@ OPERATIONS: dict[Any, Callable[..., Any]] = {
     aten.normal.Tensor_float: _normal,
     aten.normal.Tensor_Tensor: _normal,
     aten.embedding.default: _embedding,
-    aten.hardtanh.default: _hardtanh,
-    aten.max.dim: functools.partial(_extreme, jnp.argmax),
-    aten.min.dim: functools.partial(_extreme, jnp.argmin),
-    aten.relu.default: _relu,
 }

@@ -126,14 +126,21 @@ class _SameDraws(TorchDispatchMode):
         return result
 
 
-class LongerPadding(TorchFunctionMode):
-    """Makes `pad_packed_sequence` return one more step."""
+class Padding(TorchFunctionMode):
+    """Makes `pad_packed_sequence` return more steps, and gives all real values the same sign.
+
+    The padding is then the maximum or the minimum of each sequence.
+    """
+
+    def __init__(self, more_steps: int, sign: int) -> None:
+        super().__init__()
+        self._more_steps, self._sign = more_steps, sign
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Calls one function of PyTorch."""
         if func is torch._pad_packed_sequence:
-            *others, length = args
-            args = (*others, length + 1)
+            data, *others, length = args
+            args = (self._sign * data.abs(), *others, length + self._more_steps)
         return func(*args, **(kwargs or {}))
 
 

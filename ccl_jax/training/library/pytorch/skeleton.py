@@ -9,9 +9,10 @@ from typing import Any, NamedTuple
 
 import jax
 import torch
+from torch.nn.modules.batchnorm import _BatchNorm
 from torchax.ops import mappings
 
-from ccl_jax.training.library.pytorch import copies, gradients
+from ccl_jax.training.library.pytorch import copies, gradients, normalization
 from ccl_jax.training.library.pytorch.environment import Environment
 
 PyTree = Any
@@ -77,7 +78,7 @@ class Skeleton:
         self.module = copies.with_tensors(module, tensors, self._empty)
         self.head = head
         # Tracing PyTorch code is slow, and `jax.jit` caches the trace for each shape of the inputs.
-        self.call: Callable[..., Call] = jax.jit(self._call, static_argnums=3)
+        self.call: Callable[..., Call] = jax.jit(self._call, static_argnums=3, inline=True)
 
     def with_tensors(self, tensors: Mapping[str, torch.Tensor]) -> torch.nn.Module:
         """Returns a copy of the module with these tensors, which get the hooks of its own."""
@@ -105,6 +106,12 @@ class Skeleton:
             for name, layer in module.named_modules():
                 if gradients.has_layer_hooks(layer):
                     gradients.replace_layer_hooks(layer, shapes[name])
+                if (
+                    isinstance(layer, _BatchNorm)
+                    and layer.track_running_stats
+                    and layer.momentum is None
+                ):
+                    layer.register_forward_pre_hook(normalization.average_cumulatively)
             outputs, layers = forward(module, env.j2t_iso(inputs), mode, self.head)
             after = tensors | dict(module.named_buffers())
             outputs, layers, after = env.t2j_iso((outputs, layers, after))
