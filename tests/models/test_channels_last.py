@@ -36,8 +36,9 @@ def assert_same(function, *arrays):
         ((2, 3, 6, 5), (4, 3, 2, 3), {"lhs_dilation": (2, 1), "rhs_dilation": (1, 2)}),
         ((1, 2, 3, 4, 3), (2, 2, 2, 2, 1), {}),
         ((2, 9, 3), (3, 3, 4), {"dimension_numbers": ("NHC", "HIO", "NHC"), "rhs_dilation": (2,)}),
+        ((2, 2, 6, 5), (3, 2, 3, 6), {}),
     ],
-    ids=["groups", "large_kernel", "signal", "dilated", "volume", "dilated_signal"],
+    ids=["groups", "large_kernel", "signal", "dilated", "volume", "dilated_signal", "wide"],
 )
 def test_layouts_and_windows(images, kernel, options):
     axes = len(images) - 2
@@ -46,6 +47,39 @@ def test_layouts_and_windows(images, kernel, options):
         return jax.lax.conv_general_dilated(x, k, (2, 1, 1)[:axes], [(1, 0)] * axes, **options)
 
     assert_same(convolve, normal(*images), 0.3 * normal(*kernel))
+
+
+@pytest.mark.parametrize(
+    ("size", "spacing", "padding"),
+    [
+        ((3, 2), (2, 2), [(1, 2), (1, 1)]),
+        ((4, 1), (3, 2), [(0, 3), (-1, 0)]),
+        ((2, 3), (1, 3), [(0, 0), (5, 1)]),
+        ((5,), (2,), [(4, 4)]),
+    ],
+)
+def test_transposed_convolutions(size, spacing, padding):
+    def convolve(x, kernel):
+        return jax.lax.conv_general_dilated(x, kernel, [1] * len(size), padding, spacing)
+
+    assert_same(convolve, normal(2, 3, *(4, 5)[: len(size)]), 0.3 * normal(2, 3, *size))
+
+
+def test_a_convolution_without_padding_that_shrinks_the_images():
+    def convolve(x, kernel):
+        return jax.lax.conv(x, kernel, (1, 1), "VALID")
+
+    assert_same(convolve, normal(2, 17, 6, 6), 0.1 * normal(2, 17, 3, 2))
+
+
+def test_a_kernel_as_wide_as_the_images_has_one_column():
+    def convolve(x, kernel):
+        return jax.lax.conv(x, kernel, (1, 1), "VALID")
+
+    arrays = normal(2, 1, 9, 64), normal(3, 1, 3, 64)
+    assert_same(convolve, *arrays)
+    gradient = jax.grad(lambda *x: ccl_jax.with_fast_convolutions(convolve)(*x).sum())
+    assert "[2,9,1,64]" in str(jax.make_jaxpr(gradient)(*arrays))
 
 
 @pytest.mark.parametrize(

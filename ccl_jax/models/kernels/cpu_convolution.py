@@ -106,7 +106,11 @@ def by_image(
     images = jax.ShapeDtypeStruct((len(gradient), *image, kernel.shape[2]), gradient.dtype)
     if _is_in_tiles(window, images, kernel.shape):
         return winograd.by_image(window.padding, gradient, kernel)
-    if depthwise or window.strides != (1, 1) or kernel.shape[:2] == (1, 1):
+    # If the result is much smaller than the images, the reversed convolution would mostly read zeros.
+    shrinks = kernel.shape[2] > _FEW_CHANNELS and np.prod(image) > 1.5 * np.prod(
+        gradient.shape[1:3]
+    )
+    if depthwise or shrinks or window.strides != (1, 1) or kernel.shape[:2] == (1, 1):
         return _by_place(window, image, gradient, kernel, depthwise)
     padding = [
         (side - 1 - before, pixels - results + before)

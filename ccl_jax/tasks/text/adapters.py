@@ -61,7 +61,7 @@ def usage(path: Path, setup: Setup) -> str:
         purpose = "To answer a prompt"
         last = (
             f"inputs = tokenizer(prompt + {tokens.SEPARATOR!r}, return_tensors='pt')\n"
-            f"ids = model.generate(**inputs, max_length={setup.max_length}, "
+            f"ids = model.generate(**inputs, max_new_tokens={setup.max_length}, "
             "eos_token_id=tokenizer.eos_token_id)[0, inputs.input_ids.shape[1]:]\n"
             "answer = tokenizer.decode(ids, skip_special_tokens=True)"
         )

@@ -155,7 +155,8 @@ def checked_outputs(outputs: Any) -> Outputs:
         raise ValueError(
             f"The model returns {jax.tree.map(trees.form, outputs)}. It must return the pair "
             "(features [batch, F], logits [batch, classes]); the features are usually the input of "
-            "the last linear layer. For other outputs, pass a loss_fn to make_train_step."
+            "the last linear layer. Keep the batch axis even for one example, which squeeze() "
+            "removes. For other outputs, pass a loss_fn to make_train_step."
         )
     features, logits = outputs
     return features.astype(trees.sum_type(features)), logits.astype(trees.sum_type(logits))

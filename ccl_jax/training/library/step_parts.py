@@ -160,7 +160,12 @@ class StepParts(Procedure):
         _check_floating(jax.eval_shape(layout.trained, variables[0]))
         self._objective_for(variables, inputs)
         agents = self.network.topology.agents
-        step_warnings.of_model(self.choices, self.model, layout, variables, inputs, agents)
+        choices = self.choices
+        if self.optimizer is not None and "optimizer" not in self.hyperparameters:
+            # A user's Optax optimizer has no default weight decay.
+            hyperparameters = {**choices.hyperparameters, "weight_decay": 0.0}
+            choices = dataclasses.replace(choices, hyperparameters=hyperparameters)
+        step_warnings.of_model(choices, self.model, layout, variables, inputs, agents)
 
     def start(
         self,

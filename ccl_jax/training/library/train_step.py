@@ -87,7 +87,7 @@ def make_train_step(
 
     `init(params, inputs, model_state=None, *, key=None) -> state` gives all agents the same initial
     model. `params` and `model_state` belong to one agent. `inputs` is an example batch of one agent,
-    such as `x[:1]`, of which only the shapes and dtypes are used. `key` seeds dropout.
+    such as `x[:1]`. Only the check of a PyTorch model reads its values. `key` seeds dropout.
 
     `step(state, batch) -> (state, metrics)` takes one step of all agents on a `Batch`, or on a tuple
     `(inputs, labels)`. It returns a `TrainState` and `StepMetrics`. Pass it to `jax.jit`,

@@ -59,7 +59,8 @@ def check_logits(model: Any, image_shape: tuple[int, int, int], num_classes: int
     if logits.shape[-1] != num_classes:
         raise ValueError(
             f"{models._name(model)} returns {logits.shape[-1]} logits, but the data have "
-            f"{num_classes} classes. Give its last layer {num_classes} outputs."
+            f"{num_classes} classes. Give its last layer {num_classes} outputs, and return them "
+            "after any features."
         )
 
 
