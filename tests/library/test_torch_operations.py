@@ -335,6 +335,17 @@ def test_a_result_that_depends_on_the_longest_sequence_is_refused(pool):
         check(packed(lambda steps, _: pool(steps, 1)), TOKENS)
 
 
+def test_the_trainer_checks_the_model_of_a_task():
+    model, params, state = ccl_jax.from_torch(Net(counting, calls=0))
+    inputs = RNG.normal(size=(60, 6)).astype(np.float32)
+    data = ccl_jax.tasks.TaskData((inputs, np.arange(60) % 6))
+    ccl_jax.tasks.register("counting", model=model, params=params, model_state=state)(
+        lambda _: data
+    )
+    with pytest.raises(ValueError, match="changes the attribute 'calls'"):
+        ccl_jax.prepare(ccl_jax.Config(task="counting", agents=2, partition="iid"))
+
+
 def test_the_check_leaves_the_module_and_its_random_numbers_alone():
     module = nn.Sequential(nn.Linear(6, 6), nn.BatchNorm1d(6), nn.Dropout())
     before, random_state = copy.deepcopy(module.state_dict()), torch.get_rng_state()

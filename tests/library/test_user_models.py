@@ -235,7 +235,9 @@ def test_weight_decay_of_a_parameter_without_gradient_is_refused():
         return apply_fn(params | {"hidden": jax.lax.stop_gradient(params["hidden"])}, inputs)
 
     with pytest.raises(ValueError, match=r"reaches params\['hidden'\], but.*`trainable`"):
-        train(jax.jit(stopped), PARAMS, steps=1)
+        train(jax.jit(stopped), PARAMS, steps=1, algorithm="dsgd", learning_rate=0.1)
+    state, _ = train(stopped, PARAMS, steps=1, algorithm=optax.sgd(0.1))
+    np.testing.assert_allclose(state.params["hidden"][0], PARAMS["hidden"], rtol=1e-6)
     train(stopped, PARAMS, steps=1, learning_rate=0.1, hyperparameters={"weight_decay": 0.0})
 
 
