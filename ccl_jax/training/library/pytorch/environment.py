@@ -48,7 +48,7 @@ def _data(x: Tensor | View) -> View:
 
 
 def _has_gradient(x: Tensor | View) -> bool:
-    return torch.is_grad_enabled() and x.dtype.is_floating_point
+    return torch.is_grad_enabled() and x.dtype.is_floating_point and not x.is_frozen
 
 
 for _kind in (Tensor, View):
@@ -60,6 +60,7 @@ for _kind in (Tensor, View):
     _kind.type_as = lambda self, other: self.to(other.dtype)
     _kind.data = property(_data, Tensor.data.fset)
     # JAX computes the gradients, so PyTorch's autograd must record nothing.
+    _kind.is_frozen = False
     _kind.requires_grad = property(_has_gradient, lambda self, value: None)
     _kind.requires_grad_ = lambda self, requires_grad=True: self
     _kind.retain_grad = lambda self: None

@@ -20,11 +20,10 @@ aten = torch.ops.aten
 def _linear(input: Any, weight: Any, bias: Any = None) -> torch.Tensor:
     """`functional.linear`. In torchax, the gradient of large weights is transposed in every step."""
     x, matrix, shift = input._env.t2j_iso((input, weight, bias))
-    y = (
-        products.with_weights_first(x, matrix)
-        if lowering.uses_cpu_kernels()
-        else jnp.inner(x, matrix)
-    )
+    if weight.requires_grad and lowering.uses_cpu_kernels():
+        y = products.with_weights_first(x, matrix)
+    else:
+        y = jnp.inner(x, matrix)
     return input._env.j2t_iso(y if shift is None else y + shift)
 
 

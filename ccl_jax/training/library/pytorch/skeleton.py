@@ -71,6 +71,7 @@ class Skeleton:
     def __init__(self, module: torch.nn.Module, head: str | None) -> None:
         tensors = dict(copies.named_tensors(module))
         self._empty = {name: tensor.detach().to("meta") for name, tensor in tensors.items()}
+        self._frozen = [name for name, x in module.named_parameters() if not x.requires_grad]
         self._hooks = {
             name: (dict(x._backward_hooks or {}), dict(x._post_accumulate_grad_hooks or {}))
             for name, x in tensors.items()
@@ -100,6 +101,8 @@ class Skeleton:
     ) -> Call:
         env = Environment()
         tensors = env.j2t_iso(arrays)
+        for name in self._frozen:
+            tensors[name].is_frozen = True
         with self.one_message(), env.tracing(key):
             module = self.with_tensors(tensors)
             before = env.t2j_iso(tensors)
