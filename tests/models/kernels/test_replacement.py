@@ -52,11 +52,11 @@ def test_computes_the_same(own):
 
 
 def test_its_convolutions_are_those_of_the_package(own):
-    """Two of four can be: the transposed and the dilated one stay JAX's."""
+    """Three of four are; the dilated one is a matrix product."""
     model, variables, images = own
     forward = lambda images: models.apply_eval(model, *variables, images)
     program = str(jax.make_jaxpr(forward)(jnp.asarray(images, jnp.float32)))
-    assert program.count("custom_vjp_call") == 2
+    assert program.count("custom_vjp_call") == 3
 
 
 class Rematerialized(nn.Module):

@@ -1,7 +1,7 @@
 """Times a step of PyTorch modules through `from_torch`, compared with eager PyTorch.
 
     pip install '.[torch]'
-    taskset -c 0 python -m experiments.benchmark.torch_models --output=torch_models.jsonl
+    taskset -c 0 python -m experiments.benchmark.own_models.converted --output=torch_models.jsonl
 
 A step is decentralized SGD on a ring, on random examples. Both sides are timed in alternating rounds.
 The time to the first step includes the conversion, its comparison with PyTorch, and the compilation.
