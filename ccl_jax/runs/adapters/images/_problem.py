@@ -319,9 +319,8 @@ class ImageProblem(Problem):
         params = first_classifier.initial_params(config, self.seen, run.data)
         variables, key = self._draw(jax.random.key(config.seed), params)
         if torch_model := image_model.torch_model_of(self.seen.model):
-            variables = torch_model.initial(
-                config.seed
-            )  # Runs of several seeds may share a problem.
+            # Runs of several seeds may share a problem.
+            variables = torch_model.initial(config.seed)
         if config.init_from:
             earlier, drawn = self._request.earlier(), self.predictor.join(*variables)
             variables = self.predictor.split(
