@@ -59,8 +59,7 @@ class TrainingSettings:
 
     model: str = of_training(
         "digits-cnn",
-        f"model: {listed(models.MODELS)}; hub:NAME for a pretrained model; or FILE.py:NAME for a "
-        "PyTorch or Flax model in your own file",
+        f"model: {listed(models.MODELS)}; hub:NAME, pretrained; or your own FILE.py:NAME",
     )
     train: str = of_training("all", f"trainable part of a pretrained model: {finetuning.TRAINED}")
     init_from: str | None = of_training(
