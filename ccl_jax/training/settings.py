@@ -59,7 +59,7 @@ class TrainingSettings:
 
     model: str = of_training(
         "digits-cnn",
-        f"model: {listed(models.MODELS)}; hub:NAME, pretrained; or your own FILE.py:NAME",
+        f"model: {listed(models.MODELS)}; pretrained hub:NAME; or FILE.py:NAME",
     )
     train: str = of_training("all", f"trainable part of a pretrained model: {finetuning.TRAINED}")
     init_from: str | None = of_training(
