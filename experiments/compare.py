@@ -36,7 +36,7 @@ from ccl_jax._core.settings import OUTPUT
 from ccl_jax.runs import summary
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.reporting import chance, curves
-from ccl_jax.runs.storage import saved_settings, task_file
+from ccl_jax.runs.storage import saved_settings, site_task_file, task_file
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.runs.summary import Column
 from ccl_jax.training.metrics import ACCURACY, LOSS, Metric
@@ -159,6 +159,11 @@ def _in_order(workdir: Path, runs: Sequence[Path]) -> list[Path]:
 
 
 def _read(directory: RunDirectory, name: str) -> Compared:
+    if site_task_file.exists(directory):
+        raise ValueError(
+            f"{directory.path} is the run of a real site, which has no learning curve. Its results are "
+            "in scores.json. Omit it, or compare runs of --simulate."
+        )
     # Of before there was a setting: its default.
     defaults = plain({field.name: field.default for field in _FIELDS})
     settings = defaults | directory.settings()

@@ -303,11 +303,11 @@ def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
         divided, data = building.divide_as_stored(directory)(config.replace(resume=True), problem)
         dataset, has_same_split = data.dataset, provenance.has_same_split(directory, divided, data)
     else:
-        dataset = site_description.load(config, run.dataset.class_names)
+        dataset = site_description.load(config, run.dataset.class_names, run.site is not None)
     stored_data.check_test_set(config, directory, dataset, has_same_split)
     images = shown.test_set(dataset, run.dataset, config.max_unreadable)
     images.description = describe_test_images(config)
-    if directory.own_agents() is not None and config.agents > 1 and config.process_id is None:
+    if directory.own_agents() is not None and config.agents > 1 and run.site is None:
         images.description = "test images of all sites"
     return images
 

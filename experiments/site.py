@@ -18,12 +18,13 @@ DIR/<site>/<class>/ or a label file with a site column:
 
 With --task=NAME, the command trains a registered task, and accepts the flags of experiments.train. The
 task reads this site's own --data_dir. With --simulate, it reads DIR, and each client is a site.
---early_stopping=N keeps the model with the best pooled validation loss. At the end, the site also trains
-alone, and compares the two models.
+At the end, the site also trains alone, and compares the two models.
+
+At real sites, --early_stopping=N keeps the model with the best pooled validation loss.
 
 For images, the default model is a linear classifier on a pretrained DINOv2 backbone. With
---model=resnet8, or with --lambda_m or --lambda_d, a model is trained from scratch. --agents is the
-number of agents per site. By default, three or more sites average their gradients with masked sums.
+--model=resnet8, or with --lambda_m or --lambda_d, a model is trained from scratch. By default, three or
+more sites average their gradients with masked sums.
 
 experiments.site_report measures whether each site benefits from training together, with the same
 defaults and split.
@@ -37,21 +38,23 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax._core.settings import AUTO
-from ccl_jax.devices import hosts, sharing
+from ccl_jax.devices import hosts, parallel, sharing
 from ccl_jax.models import model_files, pretrained
-from ccl_jax.runs import preparation, sweep
+from ccl_jax.runs import preparation, sweep, trainer
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.reporting import console
-from ccl_jax.runs.storage import saved_settings, signals
+from ccl_jax.runs.storage import formats, saved_settings, signals, site_task_file
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.summary import seeds_table
 from ccl_jax.sites import identity
-from ccl_jax.sites.driver import absences, consent, step_times
+from ccl_jax.sites.driver import absences, consent
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.rehearsal import Findings
-from ccl_jax.sites.images import description, real_site, simulation, site_images, site_runs
+from ccl_jax.sites.images import description, joint_training, site_images, site_runs
+from ccl_jax.sites.joint_run import stopping
 from ccl_jax.training.secure_sums import FEWEST_SITES
+from experiments import train as train_command
 from experiments._support import (
     commands,
     connection_flags,
@@ -77,6 +80,8 @@ _WITHOUT = (
 )
 SETTINGS = [f.name for f in dataclasses.fields(Config) if f.name not in _WITHOUT]
 
+_ONLY_OF_SIMULATIONS = ("eval_every", "keep", "chunk_steps", "tensorboard", "track")
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Reads the flags; returns the exit code."""
@@ -87,6 +92,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     connection_flags.define(values)
     site_ledger.define(values)
     site_flags.define_settings(values, SETTINGS)
+    values["agents"].help = "not supported, because each site trains one model"
     values["workdir"].help = "run directory; default: runs/NAME with --name, otherwise a new one"
 
     def body() -> None:
@@ -101,6 +107,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None) -> None:
     """Chooses between a simulation and a real site; `connecting` has the flags that connect sites."""
+    if "agents" in given:
+        raise ValueError(
+            "--agents is not supported, because each site trains one model. Omit it. Do not run "
+            "several sites instead: the sites of one owner would count as colluding."
+        )
     is_simulation = simulate is not None
     if is_simulation and "data_dir" in given:
         raise ValueError("--simulate cannot be combined with --data_dir. Remove one of them.")
@@ -126,12 +137,12 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
     if file is not None and not is_simulation:
         sharing.share_if_local([entry.address for entry in file.entries])
     is_task = given.get("task") is not None
-    if "early_stopping" in connecting and (is_simulation or not is_task):
+    if "early_stopping" in connecting and is_simulation:
         raise ValueError(
-            "--early_stopping requires a --task at real sites. Remove it, and compare numbers of "
-            "--epochs with --validation=0.2."
+            "--early_stopping requires real sites. Remove it, and compare numbers of --epochs with "
+            "--validation=0.2."
         )
-    config = site_task.config_of(given) if is_task else dataclasses.replace(USUAL, **given)
+    config = (train_command.DEFAULTS if is_task else USUAL).replace(**given)
     if is_simulation and not connecting.get("check"):
         if connecting.get("site_batch_size") == AUTO:
             hosts.note(site_batch_flag.NO_SPEEDS)
@@ -144,21 +155,11 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
             "--workdir."
         )
     elif file is not None:
-        of_site = config.replace(agents=1) if is_task else config
-        connection = connection_flags.connection(file, of_site, connecting)
-        if connecting.get("check"):
-            findings = (site_task.check if is_task else _check)(config, given.keys(), connection)
-            _print_check(findings, connection)
-        elif is_task:
-            site_task.train(config, given.keys(), connection, connecting)
-        else:
-            (_serve if connecting.get("serve") else _train)(config, given.keys(), connection)
+        connection = connection_flags.connection(file, connecting)
+        with connection_flags.rewording_advice():
+            _run_real_site(config, given.keys(), connection, connecting)
     elif config.resume:
-        raise ValueError(
-            f"{config.workdir} does not record a site file. Pass --sites and --name (see "
-            "docs/sites.md). If the run began with --coordinator, choose names whose alphabetical "
-            "order is that of --process_id."
-        )
+        raise ValueError(f"{config.workdir} does not record a site file. Pass --sites and --name.")
     else:
         raise ValueError(
             "--sites is required. Pass the site file (see docs/sites.md) with --name at every site, or "
@@ -166,22 +167,54 @@ def _run(given: dict[str, Any], connecting: dict[str, Any], simulate: str | None
         )
 
 
+def _run_real_site(
+    config: Config, given: Collection[str], connection: Connection, connecting: Mapping[str, Any]
+) -> None:
+    if config.on_divergence != "stop":
+        raise ValueError(
+            f"--on_divergence={config.on_divergence} is not supported at real sites, which stop if "
+            "training diverges. Remove --on_divergence."
+        )
+    is_task = config.task is not None
+    if connecting.get("check"):
+        findings = (site_task.check if is_task else _check)(config, given, connection)
+        _print_check(findings, connection)
+        return
+    if not config.resume and (ignored := [x for x in _ONLY_OF_SIMULATIONS if x in given]):
+        flags = ", ".join(f"--{name}" for name in ignored)
+        hosts.note(
+            f"note: A real site tests its models once, at the end, and does not use {flags}."
+        )
+    arguments = connection_flags.arguments(connection, connecting)
+    (site_task.train if is_task else _train)(config, given, connection, arguments)
+
+
 def _saved_settings(workdir: Path) -> tuple[dict[str, Any], bool]:
     """Returns the settings with which to resume, as flags, and whether they are of a simulation."""
-    if saved := saved_flags.load(workdir):
-        return saved, True
     directory = RunDirectory(workdir)
+    if saved := saved_flags.load(workdir):
+        if saved.pop("agents", 1) > 1:
+            raise _cannot_continue(workdir / "seed-N", "has several agents per site")
+        return saved, True
+    if not saved_settings.holds_run(workdir):
+        return {}, False
+    if formats.has_own_site_trainer(directory.settings()):
+        raise _cannot_continue(workdir, "was started by a release with another trainer for images")
+    agents = directory.own_agents()
+    if agents and len(agents) > len(directory.read_json("partition.json")["domains"]):
+        raise _cannot_continue(workdir, "has several agents per site")
     stored = saved_settings.stored_settings(workdir)
     settings = {name: stored[name] for name in SETTINGS if name in stored and name != "agents"}
-    if stored.get("task"):
-        return settings, not saved_settings.holds_site_task(workdir)
-    if not (workdir / "config.json").exists():
-        return {}, False
-    was_simulation = directory.settings().get("process_id") is None
-    if agents := directory.own_agents():  # The stored setting counts the agents of all sites.
-        sites_here = len(directory.read_json("partition.json")["domains"]) if was_simulation else 1
-        settings["agents"] = len(agents) // sites_here
-    return settings, was_simulation
+    return settings, not site_task_file.exists(directory)
+
+
+def _cannot_continue(run: Path, reason: str) -> ValueError:
+    return ValueError(
+        f"{run} {reason}, so this release cannot continue it. predict and export still read it. To "
+        f"train its model further, start a new run with another --workdir and --init_from={run}. If a "
+        "real site has not finished, export its model with --format=npz, and pass that file as "
+        "--init_from at all sites."
+    )
 
 
 def _with_defaults(config: Config, given: Collection[str], sites: int = FEWEST_SITES) -> Config:
@@ -257,42 +290,47 @@ def _simulate_seed(
     sizes = site_batch_flag.of_simulation(connecting.get("site_batch_size"), found, config)
     known = description.agree(config, own, names)
     known = dataclasses.replace(known, batch_sizes=sizes, min_sites=connecting.get("min_sites"))
-    plan = description.make_plan(known)
-    run = site_runs.build_for(config, own, known, "epochs" not in given, plan)
+    data = description.share(config, own, known)
+    run = site_runs.build_on(config, data, "epochs" not in given, parallel.Plan(1))
+    run = site_runs.with_smaller_batches(run)
     description.show_classes(run)
     with signals.resumable(console.resume_command(run.directory.path)):
-        summary = simulation.simulate(run)
+        summary = trainer.execute(run)
     _tell_results(run, summary)
     return run, summary
 
 
-def _train(config: Config, given: Collection[str], connection: Connection) -> None:
+def _train(
+    config: Config, given: Collection[str], connection: Connection, arguments: Mapping[str, Any]
+) -> None:
     if config.data_dir is None:  # Before the backbone is downloaded.
         raise ValueError("--data_dir is required. Pass the folder with this site's images.")
-    config = _with_defaults(config, given, len(connection.entries))
+    config, connection = _for_real_site(config, given, connection)
     dataset = site_images.read_site(config, Path(config.data_dir or ""))
-    with signals.resumable(console.resume_command(Path(config.workdir or ""))):
-        run, summary = real_site.train(config, dataset, connection, "epochs" not in given)
+    chooses_epochs = "epochs" not in given
+    run, summary = joint_training.train(config, dataset, connection, arguments, chooses_epochs)
+    if "early_stopping" in arguments:
+        hosts.tell(f"The validation has selected the model after epoch {summary['epoch']}.")
     _tell_results(run, summary)
+    hosts.tell(absences.describe(summary))
     if "measured_bytes" in summary:
         hosts.tell(_describe_traffic(summary["measured_bytes"]))
-        if times := step_times.describe(summary):
-            hosts.tell(times)
-        hosts.tell(absences.describe(summary))
-    sweep.tell_next(run.config, run.directory)
+    hosts.tell(f"run directory: {run.directory.path}")
+    if not config.quiet:
+        hosts.tell(console.what_next_with_model(run.directory.path, run.config))
 
 
 def _check(config: Config, given: Collection[str], connection: Connection) -> Findings:
-    config = _with_defaults(config, given, len(connection.entries))
+    config, connection = _for_real_site(config, given, connection)
     dataset = site_images.read_site(config, Path(config.data_dir)) if config.data_dir else None
-    return real_site.check(config, dataset, connection, "epochs" not in given)
+    return joint_training.check(config, dataset, connection, "epochs" not in given)
 
 
-def _serve(config: Config, given: Collection[str], connection: Connection) -> None:
-    if config.resume:
-        config = site_runs.with_defaults(config, given)
-    names = real_site.serve(config, connection)
-    hosts.tell(f"Neighbours that have confirmed a saved result: {', '.join(names) or 'none'}.")
+def _for_real_site(
+    config: Config, given: Collection[str], connection: Connection
+) -> tuple[Config, Connection]:
+    sites = len(connection.entries)
+    return stopping.apply(_with_defaults(config, given, sites).replace(agents=sites), connection)
 
 
 def _tell_results(run: Run, summary: dict[str, Any]) -> None:

@@ -93,11 +93,6 @@ class PrivacySettings:
         "0 simulates a trusted server",
         ranges.at_least(0),
     )
-    dp_share_scores: bool = setting(
-        False,
-        "at real sites, send the exact test scores to the other sites, although the guarantee does not "
-        "cover them",
-    )
 
 
 # The decorator makes the members read-only, like those of a `Config`.

@@ -207,9 +207,8 @@ def make_request(config: Config, directory: RunDirectory, module: Any = None) ->
 
 
 def _has_model_file(directory: Path) -> bool:
-    if not (directory / "config.json").exists():  # The result of a task at a real site has none.
-        return False
-    return model_files.is_file(str(RunDirectory(directory).settings().get("model")))
+    files = RunDirectory(directory)
+    return files.settings_file.exists() and model_files.is_file(str(files.settings().get("model")))
 
 
 def read(config: Config) -> Any:

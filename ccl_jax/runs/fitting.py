@@ -71,9 +71,7 @@ def train(fitter: "Fitter", saved: Checkpoints, trackers: Trackers, stop: Stop) 
         try:
             with contextlib.closing(report):
                 state, timing = fitter.fit(state, progress, saved, report, stop)
-                *rows, last = report.rows
-                rows.append(last | fitter.last_entries())
-                return Trained(rows, timing, parameters, fitter.fetch_models(state))
+                return Trained(list(report.rows), timing, parameters, fitter.fetch_models(state))
         except Diverged as diverged:
             error = _blaming_example(run, report.rows) or diverged
             rollbacks = progress.rollbacks + 1
@@ -132,7 +130,7 @@ def _restore(run: Run, saved: Checkpoints, state: TrainState) -> tuple[TrainStat
 
 
 class Fitter:
-    """The parts with which `loop.fit` trains a run. Sites replace some of them.
+    """The parts with which `loop.fit` trains a run.
 
     Args:
       run: The run.
@@ -155,7 +153,9 @@ class Fitter:
         stop: Stop,
     ) -> tuple[TrainState, loop.Timing]:
         """Trains a state from its `progress` to the end, and returns the last state and the times."""
-        autosave = self.make_autosave(saved, stop)
+        config = self.run.config
+        every, minutes = config.checkpoint_every, config.checkpoint_minutes
+        autosave = Autosave(saved, config.epochs, every, minutes, stop)
         return loop.fit(
             state,
             self.make_data_step(progress.rollbacks),
@@ -168,12 +168,6 @@ class Fitter:
             on_progress=autosave,
             **vars(self.options),
         )
-
-    def make_autosave(self, saved: Checkpoints, stop: Stop) -> Autosave:
-        """Returns the object that decides when to save a checkpoint."""
-        config = self.run.config
-        every, minutes = config.checkpoint_every, config.checkpoint_minutes
-        return Autosave(saved, config.epochs, every, minutes, stop)
 
     def open_checkpoints(self) -> Checkpoints:
         """Returns the checkpoints of the agents in this process."""
@@ -224,9 +218,7 @@ class Fitter:
         def data_step(state: TrainState, constants: Any, item: Any) -> Any:
             batch = feed.fetch(constants, item)
             if prepare is not None:
-                # A feed that holds only some agents has their numbers as `ids`.
-                agents = feed.ids if hasattr(feed, "ids") else jnp.arange(feed.agents)
-                batch = programs.prepared(batch, prepare, state, agents)
+                batch = programs.prepared(batch, prepare, state, jnp.arange(feed.agents))
             return step(state, batch, constants[-1])
 
         return data_step
@@ -316,15 +308,6 @@ class Fitter:
         of_agent = run.problem.activation_bytes(run.data.padded_batch_size)
         return run.config.agents * of_agent < SMALL_STEP
 
-    def fetch_models(self, state: TrainState) -> Variables | None:
-        """Copies the agents' models to host memory. Sites keep their models, and return None."""
-        shares_models = self.run.data.location.shares_models
-        return self.run.plan.fetch(self.models_of(state)) if shares_models else None
-
-    def last_entries(self) -> dict[str, Any]:
-        """Returns further entries of the last row of metrics."""
-        return {}
-
-    def summary_entries(self) -> dict[str, Any]:
-        """Returns entries that replace those of summary.json."""
-        return {}
+    def fetch_models(self, state: TrainState) -> Variables:
+        """Copies the agents' models to host memory."""
+        return self.run.plan.fetch(self.models_of(state))

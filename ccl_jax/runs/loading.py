@@ -45,20 +45,24 @@ def load(
     FILE.py:NAME that the user has passed, which replaces the stored one.
     """
     with jax.enable_x64(False):  # As in training.
-        if site_task_file.exists(files):
-            return _load_result_of_site(files, checkpoint, restore, check, model_file)
         config = _config(files, files.settings(), check, model_file)
+        is_site, held = site_task_file.exists(files), files.own_agents()
+        # Until a real site has finished, its checkpoints can be read if it has recorded their agent.
+        if is_site and (held is None or site_task_file.has_models(files)):
+            return _load_result_of_site(files, checkpoint, restore, config)
         saved = Checkpoints(files.checkpoints, metric=config.metrics()[0])
         step = saved.choose(checkpoint)
         if checkpoint == "best":
             _warn_about_better_epoch(files, config.metrics()[0], saved.row(step))
         config = pinning.locate(config, files)
         predictor = restore(config, saved.path)
-        held = files.own_agents()  # A site has the models of its own agents.
         own = config if held is None else config.replace(agents=len(held))
         trained = _models(config, predictor.trained(predictor.shapes), saved, step, own.agents)
         row, guarantee = saved.row(step), _guarantee(files)
         run = LoadedRun.of(files.path, own, predictor, step, row, trained, guarantee)
+        if is_site:  # The consensus model is computed at the end.
+            number = site_task_file.read(files).number
+            return dataclasses.replace(run, site=number, has_consensus=False)
         return run if held is None or config.process_id is None else _at_real_site(run, saved)
 
 
@@ -76,18 +80,17 @@ def _load_result_of_site(
     files: RunDirectory,
     checkpoint: str | int,
     restore: Restore,
-    check: Callable[[Config], None],
-    model_file: str | None,
+    config: Config,
 ) -> LoadedRun:
     """Loads the final models that `train_at_site` has trained. The only agent is the site itself."""
     stored = site_task_file.read(files)
-    config = _config(files, stored.settings, check, model_file)
     if checkpoint != "last":
         raise ValueError(
-            f"{files.path} is a real site's run of a task, of which only the final models can be "
+            f"{files.path} is the run of a real site, of which only the final models can be "
             "loaded. Omit the checkpoint."
         )
     site_task_file.check_finished(files)
+    config = pinning.locate(config, files)
     predictor = restore(config, files.path / site_task_file.RESULT)
     own, mean, row = site_task_file.read_models(files, predictor.trained(predictor.shapes))
     described = (files.path, config.replace(agents=1), predictor, row["step"], row)
@@ -118,7 +121,7 @@ def _guarantee(files: RunDirectory) -> Guarantee | None:
 
 
 def _at_real_site(run: LoadedRun, saved: Checkpoints) -> LoadedRun:
-    """Replaces the mean of a site's own agents by the consensus model, if the site has stored it."""
+    """Uses the consensus model that a site with images has stored in a checkpoint, up to format 12."""
     run = dataclasses.replace(run, site=run.config.process_id)
     if (leaves := saved.consensus(run.step)) is not None:
         stored = jax.tree.unflatten(jax.tree.structure(run.consensus), jax.device_put(leaves))
@@ -151,7 +154,7 @@ def _config(
         version = [f"ccl_jax {made['ccl_jax']}"] if "ccl_jax" in made else []
         made_with = " ".join([*version, *console.given_extensions(made.get("command", []))])
         by = f", made with {made_with}," if made_with else ""
-        raise ValueError(f"{files.path}/config.json{by} cannot be used: {error}") from None
+        raise ValueError(f"{files.settings_file}{by} cannot be used: {error}") from None
 
 
 def _models(

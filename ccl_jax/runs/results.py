@@ -36,14 +36,13 @@ class Trained(NamedTuple):
       rows: The metrics of all epochs.
       timing: Where the time went.
       parameters: The size of one model.
-      models: The agents' trained `(params, model_state)`, with leaves `[agents, ...]`. Sites keep their
-        models, and have None.
+      models: The agents' trained `(params, model_state)`, with leaves `[agents, ...]`.
     """
 
     rows: list[Row]
     timing: Timing
     parameters: int
-    models: Variables | None
+    models: Variables
 
 
 def write_data(run: Run) -> None:
@@ -87,13 +86,11 @@ def _picture_of_split(
     return picture.getvalue()
 
 
-def write_summary(
-    run: Run, trained: Trained, best_checkpoint: int | None, more: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Writes the summary of a run with `more` entries, draws its figures, and returns the summary."""
+def write_summary(run: Run, trained: Trained, best_checkpoint: int | None) -> dict[str, Any]:
+    """Writes the summary of a run, draws its figures, and returns the summary."""
     config, rows, problem = run.config, trained.rows, run.problem
-    summary = _summarize(run, trained, best_checkpoint) | problem.summary_entries() | dict(more)
-    if trained.models is not None:
+    summary = _summarize(run, trained, best_checkpoint) | problem.summary_entries()
+    if run.data.location.shares_models:  # These results need every model on all test examples.
         summary |= _of_final_models(run, trained.models)
     if run.privacy is not None and run.data.guarantee is not None:
         summary["privacy"] = run.privacy.summary() | run.data.guarantee._asdict()
@@ -108,7 +105,7 @@ def write_summary(
     curve = {config.label: rows}
     plot = functools.partial(plots.accuracy_curves, curve, metric=metric.name, unit=metric.unit)
     draw(run, f"{metric.name}.png", lambda: plot)
-    problem.report(run, rows, problem.predictor.join(*trained.models) if trained.models else {})
+    problem.report(run, rows, problem.predictor.join(*trained.models))
     return summary
 
 

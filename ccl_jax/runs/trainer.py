@@ -25,7 +25,7 @@ from ccl_jax.runs.preparation import (
     provenance,
 )
 from ccl_jax.runs.reporting import console
-from ccl_jax.runs.storage import unsaved
+from ccl_jax.runs.storage import site_task_file, unsaved
 from ccl_jax.runs.storage.directory import RunDirectory, writing_to
 from ccl_jax.runs.storage.signals import stop_signals
 from ccl_jax.runs.trackers import Trackers
@@ -60,19 +60,6 @@ def execute(run: Run) -> dict[str, Any]:
     return dict(run_to_end(run))  # Lists of runs would otherwise keep all their models in memory.
 
 
-def execute_with(fitter: Fitter) -> dict[str, Any]:
-    """Like `execute`, for a run whose steps are computed in another way, such as at sites."""
-    return dict(run_to_end(fitter.run, fitter))
-
-
-def add_personal_models(run: Run, summary: dict[str, Any]) -> dict[str, Any]:
-    """Gives a saved and finished run the personal models that it lacks; returns its new summary."""
-    if not personal.is_pending(run.config, summary):
-        return summary
-    with run.directory.lock(), stop_signals() as stop:
-        return _personalize_saved(run, summary, stop)
-
-
 def _personalize_saved(run: Run, summary: dict[str, Any], stop: Stop) -> dict[str, Any]:
     predictor = run.problem.predictor
     loaded = _loader(run)()
@@ -88,7 +75,7 @@ def _loader(run: Run) -> functools.partial[LoadedRun]:
     return functools.partial(loading.load, files, "last", lambda *_: predictor)
 
 
-def run_to_end(run: Run, fitter: Fitter | None = None) -> TrainResult:
+def run_to_end(run: Run) -> TrainResult:
     """Like `execute`, with the models. A run without a directory writes no file."""
     with contextlib.ExitStack() as stack:
         # Models are of float32; JAX would make parts of a step float64 where a user has allowed it.
@@ -108,23 +95,32 @@ def run_to_end(run: Run, fitter: Fitter | None = None) -> TrainResult:
         stack.enter_context(precision(run.config))
         stack.enter_context(console.heedless_stderr())
         stack.enter_context(writing_to(run.directory.path))
-        return _train(run, stop, fitter)
+        return _train(run, stop)
 
 
 def open_directory(run: Run, stack: contextlib.ExitStack) -> None:
     """Keeps others out of the run directory while `stack` is open; makes it, unless the run goes on."""
     provenance.agree(run.config, run.checksums)
     with hosts.together():
+        if run.config.resume and site_task_file.exists(run.directory):
+            raise ValueError(
+                f"{run.directory.path} holds the run of a real site. Continue it with experiments.site."
+            )
         if run.config.workdir is None:
             run.directory.claim()
         stack.enter_context(run.directory.lock())
         if not run.config.resume:
-            made = provenance.made_with() | run.checksums
-            made |= object_checksums.of(run) | object_checksums.of_own_model(run)
-            run.directory.create(dataclasses.asdict(run.config) | {"made_with": made})
+            run.directory.create(settings_to_store(run))
             stack.push(functools.partial(_free_if_failed, run.directory))
     with hosts.together():
         run.directory.check_shared()
+
+
+def settings_to_store(run: Run) -> dict[str, Any]:
+    """Returns the settings of a run, with the versions and checksums of `made_with`."""
+    made = provenance.made_with() | run.checksums
+    made |= object_checksums.of(run) | object_checksums.of_own_model(run)
+    return dataclasses.asdict(run.config) | {"made_with": made}
 
 
 def _free_if_failed(directory: RunDirectory, kind: type[BaseException] | None, *_: object) -> None:
@@ -148,7 +144,7 @@ def _resume(run: Run) -> dict[str, Any] | None:
     with hosts.together():
         provenance.check_unchanged(run)
         object_checksums.check_unchanged(run)
-    if (summary := read_result(run.config)) is not None:
+    if (summary := _read_result(run.config)) is not None:
         return summary
     if more := more_epochs(run.directory, run.config):
         epochs = run.config.epochs
@@ -161,7 +157,7 @@ def _resume(run: Run) -> dict[str, Any] | None:
     return None
 
 
-def read_result(config: Config) -> dict[str, Any] | None:
+def _read_result(config: Config) -> dict[str, Any] | None:
     """The summary of a run that is resumed and has ended already; else None."""
     if not config.resume or config.workdir is None:
         return None
@@ -182,23 +178,21 @@ def read_result(config: Config) -> dict[str, Any] | None:
     return summary
 
 
-def _train(run: Run, stop: Stop, fitter: Fitter | None = None) -> TrainResult:
+def _train(run: Run, stop: Stop) -> TrainResult:
     """Trains, and writes all files of the run directory but the first ones."""
     config = run.config
     if config.budget_seconds is not None:
         run = _budget.fit(Fitter(run))
-    fitter = fitter or Fitter(run)
-    run = fitter.run
+    fitter = Fitter(run)
     for note in notes(run):
         hosts.note(f"note: {note}")
     results.write_data(run)
     with Trackers(run.directory, dataclasses.asdict(config), config.label) as trackers:
         with fitter.open_checkpoints() if run.is_saved else unsaved.NoCheckpoints() as saved:
             trained = fitting.train(fitter, saved, trackers, stop)
-        summary = results.write_summary(run, trained, saved.best(), fitter.summary_entries())
+        summary = results.write_summary(run, trained, saved.best())
         personal_params = None
-        # Sites have no models here. They personalize once their neighbours no longer wait for them.
-        if config.personalize and trained.models is not None:
+        if config.personalize:
             summary, (personal_params, _) = personal.add(run, trained.models, summary, stop)
         trackers.finish(summary)
     rows, last = trained.rows, trained.rows[-1]

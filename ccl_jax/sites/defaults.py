@@ -1,6 +1,6 @@
 """The method, the masks and the batch size that the commands for sites choose by default."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
 import numpy as np
 
@@ -23,7 +23,7 @@ def with_masks(config: Config, given: Collection[str], sites: int) -> Config:
     """Chooses a method that allows masks, and uses them, if the other settings of a new run permit it.
 
     Args:
-      config: The settings; `agents` is the number of agents of one site.
+      config: The settings.
       given: The names of the settings that the user has chosen, which are kept.
       sites: The number of sites.
     """
@@ -37,7 +37,7 @@ def with_masks(config: Config, given: Collection[str], sites: int) -> Config:
 
 
 def masked_batch_size(
-    usual: int, shards: Sequence[Sequence[int]], min_sites: int | None
+    usual: int, examples: np.ndarray, min_sites: int | None
 ) -> tuple[int, list[str]]:
     """Returns the default batch size of masked sums, and a note if it exceeds the `usual` one.
 
@@ -45,15 +45,15 @@ def masked_batch_size(
 
     Args:
       usual: The default without masks.
-      shards: For each site, the number of training examples of each of its agents.
+      examples: `[sites]`, the numbers of training examples.
       min_sites: The value of --min_sites.
     """
-    largest = max(map(max, shards))
+    largest = int(examples.max())
     # For each number of steps per epoch, the smallest size has the longest last batch.
     sizes = [usual, *(-(-largest // steps) for steps in range(-(-largest // usual) - 1, 0, -1))]
-    for present in (min_sites or len(shards), len(shards)):
+    for present in (min_sites or len(examples), len(examples)):
         for size in sizes:
-            others = np.sort(_smallest_batches(shards, size))[:present][:-1]
+            others = np.sort(_smallest_batches(examples, size))[:present][:-1]
             if others.sum() >= _EXAMPLES_OF_OTHER_SITES and np.count_nonzero(others) >= 2:
                 note = f"batch_size is {size}, so that masked totals hide single examples better."
                 return size, [note] * (size != usual)
@@ -61,7 +61,7 @@ def masked_batch_size(
 
 
 def disclosure_of_steps(config: Config, connection: Connection) -> Disclosure:
-    """Returns the messages of a run's training steps; `agents` counts those of all sites."""
+    """Returns the messages of a run's training steps, whose `agents` are the sites."""
     objective, of_method = api.outline_step(config)
     obstacles = consent.obstacles_to_masks(connection.entries, of_method, config.secure_sums)
     colluders = privacy.colluders_of(config.dp_noise, config.dp_colluders)
@@ -78,13 +78,11 @@ def private_flags(config: Config) -> list[str]:
     return ["--dp_epsilon=3", *["--lambda_d=0"] * bool(config.lambda_d)]
 
 
-def _smallest_batches(shards: Sequence[Sequence[int]], batch_size: int) -> np.ndarray:
+def _smallest_batches(sizes: np.ndarray, batch_size: int) -> np.ndarray:
     """Returns each site's smallest number of examples in a step; see `feeds.order_of_agent`."""
-    sizes = np.concatenate(shards)
     batches = -(-sizes // batch_size)
     steps = batches.max()
-    fewest = sizes - (steps - 1) * batch_size if batches.min() == steps else sizes // steps
-    return np.bincount(np.repeat(np.arange(len(shards)), list(map(len, shards))), fewest)
+    return sizes - (steps - 1) * batch_size if batches.min() == steps else sizes // steps
 
 
 def _suits_exact_sums(config: Config, given: Collection[str], sites: int) -> bool:
@@ -99,7 +97,7 @@ def _suits_exact_sums(config: Config, given: Collection[str], sites: int) -> boo
 
 def _is_valid(config: Config, sites: int) -> bool:
     try:
-        api.check_method(config.replace(agents=config.agents * sites))
+        api.check_method(config.replace(agents=sites))
     except ValueError:
         return False
     return True

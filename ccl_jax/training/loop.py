@@ -22,7 +22,7 @@ from ccl_jax.devices.parallel import Plan
 from ccl_jax.training import divergence
 from ccl_jax.training.divergence import Diverged, skip_non_finite
 from ccl_jax.training.merge import Merge
-from ccl_jax.training.programs import BeginChunk, Step, chunk_lengths, compile_chunks, in_chunks
+from ccl_jax.training.programs import Step, chunk_lengths, compile_chunks, in_chunks
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.state import TrainState
 from ccl_jax.training.step_metrics import StepMetrics
@@ -76,7 +76,6 @@ class Options:
         the next one runs, so a divergence is noticed one chunk late. Chunks save the time between
         short steps.
       loss_weights: Weights of the feature losses, by name. Only for the message of `Diverged`.
-      begin_chunk: The compiled steps, if the caller has compiled them; see `compile_chunks`.
       untrained_loss: The test loss of the untrained model, with which an explosion is recognised.
     """
 
@@ -91,7 +90,6 @@ class Options:
     skip_divergence: bool = False
     chunk_steps: int = 1
     loss_weights: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    begin_chunk: BeginChunk | None = None
     untrained_loss: float | None = None
 
     def evaluates(self, epoch: int) -> bool:
@@ -145,12 +143,10 @@ def fit(
     if how.skip_divergence:
         data_step = skip_non_finite(data_step)
     size = min(how.chunk_steps, feed.steps)
-    begin_chunk = how.begin_chunk
-    if begin_chunk is None:
-        lengths = chunk_lengths(feed, size, start.position)
-        with compiling(describe_programs(lengths)):
-            state, constants = plan.put(state), plan.replicate(feed.constants)
-            begin_chunk = compile_chunks(data_step, lengths, state, constants, feed.item, plan)
+    lengths = chunk_lengths(feed, size, start.position)
+    with compiling(describe_programs(lengths)):
+        state, constants = plan.put(state), plan.replicate(feed.constants)
+        begin_chunk = compile_chunks(data_step, lengths, state, constants, feed.item, plan)
     seconds_compile = clock.lap()
     feed.unreadable.update(start.unreadable)
     last: StepMetrics | None = None

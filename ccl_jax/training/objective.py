@@ -18,9 +18,6 @@ from ccl_jax.privacy import Mechanism, check_objective
 # The losses of the paper, which have settings of their own.
 LAMBDAS = {"model_variant": "lambda_m", "data_variant": "lambda_d"}
 
-CLASS_WEIGHTS = "class_weights"
-"""The entry of `TrainState.kept` with weights that real sites have computed, `[agents, classes]`."""
-
 setting = in_group(METHOD)
 
 

@@ -6,7 +6,7 @@ which each adds its own. Penalty and scale are those with the least cross-entrop
 left out one by one, which are sums over agents, too.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import numpy as np
 
@@ -15,51 +15,42 @@ PENALTIES, SCALES = 10.0 ** np.arange(-7, 0), 2.0 ** np.arange(0, 6)
 
 
 def fit(
-    features: np.ndarray, labels: np.ndarray, num_classes: int
-) -> tuple[np.ndarray, np.ndarray]:
-    """Returns kernel `[F, C]` and bias `[C]`, given the features `[n, F]` and labels of all agents."""
-    return fit_shards([(features, labels)], num_classes, lambda parts: parts[0])
-
-
-def fit_shards(
-    shards: Sequence[tuple[np.ndarray, np.ndarray]],
+    features: np.ndarray,
+    labels: np.ndarray,
     num_classes: int,
-    total: Callable[[Sequence[np.ndarray]], np.ndarray],
+    total: Callable[[np.ndarray], np.ndarray] = lambda own: own,
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Like `fit`, for the features and labels of several owners, of which only sums are combined.
+    """Returns kernel `[F, C]` and bias `[C]`, given the features `[n, F]` and their labels.
 
-    `total` is given one array per shard, and returns the sum over these and any other owners.
+    If other owners have further samples, `total` adds their arrays to one of this owner.
     """
     from scipy.special import log_softmax  # Takes half a second, which other runs are spared.
 
-    labels = [own for _, own in shards]
-    targets = [np.eye(num_classes)[own] for own in labels]
-    number = total([np.array(len(own)) for own in labels])
-    mean = total([features.sum(axis=0, dtype=np.float64) for features, _ in shards]) / number
-    prior = total([own.sum(axis=0) for own in targets]) / number
-    xs, ys = [features - mean for features, _ in shards], [own - prior for own in targets]
+    targets = np.eye(num_classes)[labels]
+    number = total(np.array(len(labels)))
+    mean = total(features.sum(axis=0, dtype=np.float64)) / number
+    prior = total(targets.sum(axis=0)) / number
+    x, y = features - mean, targets - prior
 
     # The covariance is symmetric, and `eigh` reads only its lower triangle.
     covariance, lower = np.zeros((len(mean), len(mean))), np.tril_indices(len(mean))
-    covariance[lower] = total([(x.T @ x)[lower] for x in xs])
+    covariance[lower] = total((x.T @ x)[lower])
     values, vectors = np.linalg.eigh(covariance)
-    xs = [x @ vectors for x in xs]
-    correlation = total([x.T @ y for x, y in zip(xs, ys, strict=True)])
+    # The signs of eigenvectors may differ between owners, so the sum is in the original basis.
+    correlation = vectors.T @ total(x.T @ y)
+    x = x @ vectors
     weights = [correlation / (values + penalty)[:, None] for penalty in values[-1] * PENALTIES]
 
-    def left_out_losses(x: np.ndarray, y: np.ndarray, own_labels: np.ndarray) -> np.ndarray:
-        losses = np.zeros((len(PENALTIES), len(SCALES)))
-        for i, penalty in enumerate(values[-1] * PENALTIES):
-            # What a sample adds to its own prediction: without it, the others give this one.
-            leverage = (x**2 / (values + penalty)).sum(axis=1, keepdims=True) + 1 / number
-            left_out = prior + (x @ weights[i] - leverage * y) / (1 - leverage)
-            for j, factor in enumerate(SCALES):
-                scores = log_softmax(factor * left_out, axis=1)
-                losses[i, j] = -np.take_along_axis(scores, own_labels[:, None], axis=1).sum()
-        return losses
+    losses = np.zeros((len(PENALTIES), len(SCALES)))
+    for i, penalty in enumerate(values[-1] * PENALTIES):
+        # What a sample adds to its own prediction: without it, the others give this one.
+        leverage = (x**2 / (values + penalty)).sum(axis=1, keepdims=True) + 1 / number
+        left_out = prior + (x @ weights[i] - leverage * y) / (1 - leverage)
+        for j, factor in enumerate(SCALES):
+            scores = log_softmax(factor * left_out, axis=1)
+            losses[i, j] = -np.take_along_axis(scores, labels[:, None], axis=1).sum()
 
-    losses = total(list(map(left_out_losses, xs, ys, labels)))
-    best, scale = divmod(int(losses.argmin()), len(SCALES))
+    best, scale = divmod(int(total(losses).argmin()), len(SCALES))
     kernel = SCALES[scale] * vectors @ weights[best]
     return kernel.astype(np.float32), (SCALES[scale] * prior - mean @ kernel).astype(np.float32)
 

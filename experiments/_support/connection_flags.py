@@ -1,8 +1,9 @@
 """The flags of experiments.site that connect a real site to the others."""
 
+import contextlib
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ from absl import flags
 
 from ccl_jax._core.launcher import without_password
 from ccl_jax._core.settings import AUTO
-from ccl_jax.runs.config import Config
+from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.storage import saved_settings
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites import site_file
@@ -80,7 +81,7 @@ def define(values: flags.FlagValues) -> None:
     text = "refuse a run with which all runs in the ledger would exceed this epsilon; default: no limit"
     flags.DEFINE_float("dp_total_epsilon", None, text, flag_values=values)
     text = (
-        "for a task: end after this many epochs without a lower pooled validation loss, and keep the "
+        "end after this many epochs without a lower pooled validation loss, and keep the "
         "best model; holds out the fraction --validation of the training examples, by default 0.2"
     )
     flags.DEFINE_integer("early_stopping", None, text, lower_bound=1, flag_values=values)
@@ -102,7 +103,7 @@ def run_directory(settings: Mapping[str, Any], connecting: Mapping[str, Any]) ->
     if "name" not in connecting and "workdir" not in settings:
         return {}
     workdir = Path(settings.get("workdir") or Path("runs") / connecting["name"])
-    has_run = (workdir / "config.json").exists() or saved_settings.holds_site_task(workdir)
+    has_run = saved_settings.holds_run(workdir)
     return {"workdir": str(workdir), "resume": has_run and settings.get("resume", True)}
 
 
@@ -129,17 +130,10 @@ def read_site_file(
             f"The site file specifies the graph {topology}, but this run uses {settings['topology']}. "
             "Remove --topology, or restore the graph with which the run was started."
         )
-    if (file.topology or "").startswith("edges:") and settings.get("agents", 1) > 1:
-        raise ValueError(
-            "The edges of a site file require one agent per site. Remove --agents, or name a topology "
-            "in the site file."
-        )
     return file
 
 
-def connection(
-    file: site_file.SiteFile, config: Config, connecting: Mapping[str, Any]
-) -> Connection:
+def connection(file: site_file.SiteFile, connecting: Mapping[str, Any]) -> Connection:
     """Returns the connection of the site that --name selects."""
     if "name" not in connecting:
         names = ", ".join(entry.name for entry in file.entries)
@@ -148,9 +142,6 @@ def connection(
     connecting = {"key": str(default), **connecting}
     saved = {name: value for name, value in connecting.items() if name not in ("check", "serve")}
     found = from_site_file(**{name: saved[name] for name in saved.keys() - _NOT_OF_LINKS})
-    found = dataclasses.replace(found, agents=[config.agents] * len(file.entries))
-    if config.resume:
-        found = run_identity.with_saved_agents(found, RunDirectory(config.workdir or ""))
     saved |= {name: str(Path(saved[name]).absolute()) for name in _PATHS if name in saved}
     if "ledger" in saved:
         saved["ledger"] = str(found.ledger)
@@ -159,3 +150,19 @@ def connection(
     text = connecting.get("site_batch_size")
     size = site_batch_flag.of_real_site(text)
     return dataclasses.replace(found, flags=saved, site_batch_size=size, balances=text == AUTO)
+
+
+def arguments(connection: Connection, connecting: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the flags that connect a site as arguments of `train_at_site`."""
+    given = {name: value for name, value in connecting.items() if name not in ("check", "alone")}
+    return given | {"site_batch_size": AUTO if connection.balances else connection.site_batch_size}
+
+
+@contextlib.contextmanager
+def rewording_advice() -> Iterator[None]:
+    """Rewords the advice of `train_at_site` for the command."""
+    try:
+        yield
+    except (Stopped, ValueError) as error:
+        error.args = (str(error).replace("Repeat the call", "Repeat the command"),)
+        raise

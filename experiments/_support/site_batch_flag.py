@@ -7,7 +7,7 @@ from ccl_jax.runs.config import Config
 from ccl_jax.runs.storage.directory import RunDirectory
 
 HELP = (
-    "number of images that each agent of a slow site computes per step, at most --batch_size; the site "
+    "number of images that a slow site computes per step, at most --batch_size; the site "
     "keeps its weight; SIZE at a real site, or auto to choose it from the measured speeds of all sites; "
     "NAME=SIZE,NAME=SIZE with --simulate; default: --batch_size"
 )
@@ -34,10 +34,6 @@ def of_real_site(text: str | None) -> int | None:
 def of_simulation(text: str | None, names: Sequence[str], config: Config) -> dict[int, int]:
     """Returns the sizes by the number of the site. A resumed simulation keeps its own."""
     sizes = {} if text is None else _parse(text, names)
-    if sizes and config.on_divergence == "skip":
-        raise ValueError(
-            "A simulation cannot combine --site_batch_size with --on_divergence=skip. Remove one."
-        )
     directory = RunDirectory(config.workdir or "")
     if not (config.resume and (directory.path / "partition.json").exists()):
         return sizes

@@ -1,15 +1,12 @@
 """The part of experiments.site that trains a task: its flags, and the table of its scores."""
 
-import contextlib
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ccl_jax._core.settings import AUTO
 from ccl_jax.devices import hosts
 from ccl_jax.runs import summary, sweep
-from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.reporting.comparison import Comparison
@@ -20,19 +17,7 @@ from ccl_jax.sites import tasks as site_tasks
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.rehearsal import Findings
 from ccl_jax.training.progress import Row
-from experiments import train as train_command
 from experiments._support import user_code
-
-_WITHOUT_EFFECT = ("eval_every", "keep", "chunk_steps", "tensorboard", "track", "dp_share_scores")
-
-
-def config_of(given: Mapping[str, Any]) -> Config:
-    """Returns the settings, with the defaults of experiments.train."""
-    if given.get("on_divergence", "stop") != "stop":
-        raise ValueError(
-            "A task at sites supports only --on_divergence=stop. Remove --on_divergence."
-        )
-    return train_command.DEFAULTS.replace(**given)
 
 
 def simulate(
@@ -55,45 +40,26 @@ def simulate(
 
 def check(config: Config, given: Collection[str], connection: Connection) -> Findings:
     """Tests a real site without training."""
-    with _in_terms_of_flags():
-        return site_tasks.check(config, given, connection, _code(config))
+    return site_tasks.check(config, given, connection, _code(config))
 
 
 def train(
-    config: Config, given: Collection[str], connection: Connection, connecting: Mapping[str, Any]
+    config: Config, given: Collection[str], connection: Connection, arguments: Mapping[str, Any]
 ) -> None:
-    """Trains at a real site; `connecting` has the flags that connect sites."""
-    if not config.resume and (ignored := [name for name in _WITHOUT_EFFECT if name in given]):
-        flags = ", ".join(f"--{name}" for name in ignored)
-        hosts.note(f"note: A site tests a task once, at its end, and does not use {flags}.")
-    arguments = {
-        name: value for name, value in connecting.items() if name not in ("check", "alone")
-    }
-    arguments["site_batch_size"] = AUTO if connection.balances else connection.site_batch_size
-    with _in_terms_of_flags():
-        scores = site_tasks.train(config, given, connection, arguments, _code(config))
+    """Trains at a real site, with further `arguments` of `train_at_site`."""
+    scores = site_tasks.train(config, given, connection, arguments, _code(config))
     directory = Path(config.workdir or "")
     config = config.replace(
         regression=site_task_file.read(RunDirectory(directory)).settings.get("regression")
     )
-    if "early_stopping" in connecting:
+    if "early_stopping" in arguments:
         config = config.replace(validation=0.0)
         hosts.tell(f"The validation has selected the model after epoch {scores['epoch']}.")
-    hosts.tell(_table(config, connecting["name"], scores))
+    hosts.tell(_table(config, arguments["name"], scores))
     if "comparison" in scores:
         hosts.tell(_comparison_table(config, scores))
     hosts.tell(f"run directory: {directory}")
     hosts.tell(console.what_next_with_model(directory, config))
-
-
-@contextlib.contextmanager
-def _in_terms_of_flags() -> Iterator[None]:
-    """Rewords the advice of `train_at_site`."""
-    try:
-        yield
-    except (Stopped, ValueError) as error:
-        error.args = (str(error).replace("Repeat the call", "Repeat the command"),)
-        raise
 
 
 def _code(config: Config) -> Collection[str]:

@@ -23,7 +23,8 @@ from ccl_jax.sites import tasks as site_tasks
 from ccl_jax.training import jackknife
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.scorer import Variables
-from experiments._support import commands, csv_files, saved_flags, site_task
+from experiments import train as train_command
+from experiments._support import commands, csv_files, saved_flags
 from experiments.site_report import _text, noise
 from experiments.site_report._results import ALL_SITES
 
@@ -35,7 +36,7 @@ Pair = tuple[Measured, Measured]
 
 def report(settings: dict[str, Any]) -> None:
     """Trains together and at each site alone, prints the report and writes its files."""
-    config = site_task.config_of(settings)
+    config = train_command.DEFAULTS.replace(**settings)
     workdir = RunDirectory(config.workdir or preparation.new_workdir(config))
     if not config.resume:
         workdir.check_free()

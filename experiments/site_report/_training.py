@@ -187,7 +187,7 @@ class SubsetTrainer:
         if len(shards) == 1:
             config = config.replace(**{name: getattr(Config, name) for name in _NETWORK_SETTINGS})
         shuffled = [
-            shard[description.divide_site(len(shard), 1, seed, number)[0]]
+            shard[description.shuffled(len(shard), seed, number)]
             for number, shard in enumerate(shards)
         ]
         partition = Partition("sites", tuple(shuffled))
@@ -195,7 +195,7 @@ class SubsetTrainer:
         requested = min(config.batch_size, longest) if "batch_size" in self._given else 0
         # Class weights and numbers of patients are computed from these shards, not from all sites.
         sites = description.Sites(
-            tuple(description.Site("", (), len(shard), 0, 1, colluders) for shard in shards),
+            tuple(description.Site("", (), len(shard), 0, colluders) for shard in shards),
             here=tuple(range(len(shards))),
         )
         config = config.replace(batch_size=requested)

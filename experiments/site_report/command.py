@@ -80,7 +80,7 @@ SETTINGS = (
     *("lambda_m", "lambda_d", "cross_neighbors", "distance", "feature_loss"),
     *("lambda_warmup_epochs", "logit_adjustment"),
     *("topology", "weights", "compression", "drop", "local_steps", "gossip_steps", "message_noise"),
-    *(name for name in vars(privacy.PrivacySettings()) if name != "dp_share_scores"),
+    *vars(privacy.PrivacySettings()),
     *("lr", "schedule", "warmup_epochs", "batch_size", "epochs", "seed", "seeds"),
     *("workdir", "resume", "compile_cache", "progress", "quiet", "figures"),
 )

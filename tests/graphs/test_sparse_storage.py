@@ -91,7 +91,7 @@ def test_other_users_of_a_graph_read_only_its_sparse_form(no_dense_rounds):
     graph = graphs.make("random-matching:9", 6)
     graphs.describe(graph)
     repr(graph)
-    routing.graph_of_sites(graph, np.arange(6))
+    routing.graph_of_sites(graph)
     network = Network(graph, devices=2, faults=Faults(drop=0.1), speeds=Speeds(latency_ms=1))
     capabilities.check_network(ccl_jax.algorithms.get("dsgt"), network)
     jax.eval_shape(lambda x: ccl_jax.gossip(x, graph, step=1), jnp.zeros(6))

@@ -12,10 +12,9 @@ from ccl_jax import graphs, models, trees
 from ccl_jax.network import Network, _piecewise, _tree_sums, compression
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.driver.step.compressed_sums import TileCompression
-from ccl_jax.sites.driver.step.exchange import InMemory
 from ccl_jax.sites.driver.step.sums import Sums
 from ccl_jax.training import as_functional
-from tests.support import array_sites, real_sites
+from tests.support import array_sites, real_sites, site_queues
 
 SIDE = 48
 COMPRESSORS = ("int2", "int8", "int4", "sign", "top-k:0.1")
@@ -212,13 +211,6 @@ def test_a_round_finds_the_parameters_in_its_messages(name):
 
 @pytest.mark.parametrize("name", ["int8", "int2"])
 def test_sites_send_the_counted_bytes_of_a_sum(name):
-    sent = []
-
-    class Counting(InMemory):
-        def send(self, name, outgoing, *protection):
-            sent.extend(len(format.encode(x)) for format, x in outgoing.values())
-            return super().send(name, outgoing, *protection)
-
     x = np.stack(gradients(np.random.default_rng(0), 3, (10, 128)), axis=1)
     leaves = [HEADS["empty"], x]
     piecewise = fitted(name, heads, HEADS, np.ones((1, 10), np.float32))
@@ -227,8 +219,10 @@ def test_sites_send_the_counted_bytes_of_a_sum(name):
     division = _tree_sums.divide(graphs.centre_trees(graph), {}, stacked, piecewise)
     tiles = jax.device_get(list(division.split(stacked).values()))
     specs = tuple(Spec(tile.shape[2:], tile.dtype) for tile in tiles)
-    values = {0: tiles, 1: list(map(np.zeros_like, tiles))}
-    results = Sums(Counting(graph)).sum("x", values, TileCompression(division.compressor, specs))
+    values = [[x[0] for x in tiles], [np.zeros_like(x[0]) for x in tiles]]
+    sites, lossy = site_queues.Sites(graph), TileCompression(division.compressor, specs)
+    results = sites.run(lambda exchange: Sums(exchange).sum("x", values[exchange.site], lossy))
+    sent = [len(message.payload) for message in sites.messages]
     # The only difference is one byte for the encoding of each packed piece.
     assert 0 <= max(sent) - piecewise.message_bytes(leaves, 0) <= 4
     total, error = (division.tilings[1].join(y[None], (1, *x.shape))[0] for y in results[0][1::2])

@@ -69,7 +69,11 @@ def test_declared_classes_are_all_that_a_site_tells(tmp_path):
     root = site_photos.folders(tmp_path, {"red": 20, "green": 5})
     config = PRIVATE.replace(class_names="red, blue,green")
     dataset = site_images.read_site(config, root)
-    assert description.facts_of(config, dataset)["classes"] == ["red", "blue", "green"]
+    assert description.facts_of(config, dataset, len(dataset.train_labels))["classes"] == [
+        "red",
+        "blue",
+        "green",
+    ]
     names = [dataset.class_names[label] for label in dataset.train_labels]
     assert names == [file.split("/")[-2] for file in dataset.train_origins.files]
     assert api.divide(config.replace(data_dir=str(root))).dataset.num_classes == 3

@@ -163,6 +163,7 @@ def test_a_site_states_its_repeated_rows_and_its_exact_sums(tmp_path):
     sent, stated = _disclosure.of_run(*arguments)
     assert stated.private and sent.spending.copies == 3 and not sent.exact
     assert stated.epsilon == pytest.approx(gaussian_epsilon(mechanism, 3), abs=0.01)
-    stored_sums.write(directory, "scale", stored_sums.StoredSum({}, "", True, is_exact=True))
+    exact_sum = stored_sums.StoredSum({"entries": []}, "", True, is_exact=True)
+    stored_sums.write(directory, "scale", exact_sum)
     sent, stated = _disclosure.of_run(*arguments)
     assert not stated.private and sent.exact

@@ -2,6 +2,9 @@
 
 Site a saved after step 8, and site b after step 5. Both failed after step 10. In f8f7ed5c's archive,
 the same holds, the runs have the arguments `VALIDATION`, and early stopping is due after step 12.
+
+01d0b0fe's archive has runs with the arguments `CHECKPOINTS`. Its folders hold site a as if killed after
+step 10, and site b after step 6. The folder `finished` holds the same runs at their end.
 """
 
 from pathlib import Path
@@ -17,6 +20,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "tree-all-reduce": {"hyperparameters": {"optimizer": "adam"}},
     "diloco": {"local_steps": 2},
     "qg-dsgdm-n": {},
+    "dsgd": {"compression": "int8"},
 }
 PARAMS = {"base": np.eye(3, dtype=np.float32) + 0.5, "head": np.zeros(3, np.float32)}
 # Training increases the loss on this example, so the first validation is the best one.
@@ -25,6 +29,7 @@ VALIDATION = {
     "validate_every": 2,
     "early_stopping": 5,
 }
+CHECKPOINTS = VALIDATION | {"early_stopping": None, "checkpoint_every": 4}
 
 
 def train(method: str, folder: Path, name: str, passes_state: bool = True, **arguments: Any) -> Any:
@@ -43,10 +48,9 @@ def train(method: str, folder: Path, name: str, passes_state: bool = True, **arg
         init(PARAMS, x[:1]) if passes_state else PARAMS,
         (x, x[:, 0] - x[:, 1]),
         batch_size=8,
-        steps=STEPS,
         sites=folder / "sites.toml",
         name=name,
         workdir=folder / method / name,
         progress=False,
-        **{"trust_peers": True} | arguments,
+        **{"steps": STEPS, "trust_peers": True} | arguments,
     )

@@ -1,4 +1,8 @@
-"""Interrupted runs of `train_at_site` from an earlier release resume."""
+"""Runs of `train_at_site` from earlier releases.
+
+An interrupted run continues from a common step. Without one, it is refused and stays unchanged.
+A finished run returns its result, and can be served and extended.
+"""
 
 import concurrent.futures
 import functools
@@ -12,11 +16,20 @@ from ccl_jax.sites.driver.run_identity import OwnData
 from tests.released import compressed_program, recommended_program, site_program
 from tests.support import real_sites
 
-# The results of that release without the interruption.
+pytestmark = pytest.mark.filterwarnings("ignore:Package versions have changed")
+
+# The results of these releases without the interruption.
 HEADS = {
     "tree-all-reduce": [0.2712646, -0.3039298, 0.1760718],
     "diloco": [0.7198256, -0.8318239, 0.3118567],
     "qg-dsgdm-n": [1.3119875, -1.3381457, -0.0063741],
+    "dsgd": [0.4431207, -0.4569086, 0.0874495],
+}
+BEST_LOSSES = {
+    "tree-all-reduce": 1.165256,
+    "diloco": 1.205863,
+    "qg-dsgdm-n": 1.633484,
+    "dsgd": 1.263212,
 }
 
 
@@ -29,23 +42,106 @@ def folder(tmp_path, request):
     return tmp_path
 
 
-@pytest.mark.filterwarnings("ignore:Package versions have changed")
-@pytest.mark.parametrize("method", HEADS)
-def test_a_run_of_753723fb_resumes(method, folder):
-    def train(name):
-        return site_program.train(method, folder, name, passes_state=name == "a")
+def at_both_sites(function):
+    return real_sites.map_in_threads(function, "ab")
 
-    with concurrent.futures.ThreadPoolExecutor(2) as pool:
-        results = list(pool.map(train, "ab"))
+
+def files_in(folder):
+    paths = (x for x in folder.rglob("*") if x.is_file() and x.name != "site.log")
+    return {path: path.read_bytes() for path in paths}
+
+
+def assert_refused_and_unchanged(train, folder):
+    def refuse(name):
+        with pytest.raises(ValueError, match=r"cannot continue exactly.*init_from"):
+            train(name)
+
+    before = files_in(folder)
+    at_both_sites(refuse)
+    assert files_in(folder) == before
+
+
+def test_exact_averages_of_753723fb_continue_from_the_newest_state(folder):
+    method = "tree-all-reduce"
+    results = at_both_sites(lambda x: site_program.train(method, folder, x, passes_state=x == "a"))
     for (params, _), _, summary in results:
-        # Site b copies the state of site a, which includes the inner optimizer of diloco.
-        tolerance = 0.02 if method == "diloco" else 1e-5
-        np.testing.assert_allclose(params["head"], HEADS[method], atol=tolerance)
+        np.testing.assert_allclose(params["head"], HEADS[method], atol=1e-5)
         assert summary["complete"] and not summary["restored_models"]
-    assert "after step 5" in (folder / method / "b/site.log").read_text()
+    assert "after step 8" in (folder / method / "b/site.log").read_text()
 
 
-@pytest.mark.filterwarnings("ignore:Package versions have changed")
+@pytest.mark.parametrize(
+    ("folder", "method", "arguments"),
+    [
+        ("753723fb", "diloco", {}),
+        ("753723fb", "qg-dsgdm-n", {}),
+        ("f8f7ed5c", "qg-dsgdm-n", site_program.VALIDATION),
+    ],
+    indirect=["folder"],
+)
+def test_a_run_without_a_common_step_is_refused_and_stays_unchanged(folder, method, arguments):
+    train = functools.partial(site_program.train, method, folder, passes_state=False, **arguments)
+    assert_refused_and_unchanged(train, folder / method)
+
+
+def train_of_01d0b0fe(method, folder, name, **arguments):
+    arguments = site_program.CHECKPOINTS | {"devices": 1} | arguments
+    return site_program.train(method, folder, name, passes_state=False, **arguments)
+
+
+def restore_finished(folder, method, names):
+    for name in names:
+        shutil.rmtree(folder / method / name)
+        (folder / "finished" / method / name).rename(folder / method / name)
+
+
+def assert_result_of_release(result, method):
+    np.testing.assert_allclose(result.consensus[0]["head"], HEADS[method], atol=1e-5)
+    assert result.summary["complete"] and result.summary["steps"] == site_program.STEPS
+    assert result.summary["best_validation"]["pooled"]["loss"] == pytest.approx(BEST_LOSSES[method])
+
+
+@pytest.mark.parametrize("folder", ["01d0b0fe"], indirect=True)
+@pytest.mark.parametrize("method", HEADS)
+def test_a_run_of_01d0b0fe_continues_exactly_from_a_common_step(method, folder):
+    for result in at_both_sites(functools.partial(train_of_01d0b0fe, method, folder)):
+        assert_result_of_release(result, method)
+    step = 8 if method == "tree-all-reduce" else 4
+    assert f"all sites after step {step}." in (folder / method / "b/site.log").read_text()
+
+
+@pytest.mark.slow_except("qg-dsgdm-n-01d0b0fe")
+@pytest.mark.parametrize("folder", ["01d0b0fe"], indirect=True)
+@pytest.mark.parametrize("method", HEADS)
+def test_a_finished_run_of_01d0b0fe_is_returned_and_extended(method, folder):
+    train = functools.partial(train_of_01d0b0fe, method, folder)
+    restore_finished(folder, method, "ab")
+    before = files_in(folder / method)
+    assert_result_of_release(train("a"), method)  # No other site is running.
+    assert files_in(folder / method) == before
+
+    extended = at_both_sites(functools.partial(train, steps=20))
+    (new := folder / "new").mkdir()
+    real_sites.write_site_file(new, "ab")
+    wanted, _ = at_both_sites(functools.partial(train_of_01d0b0fe, method, new, steps=20))
+    for (params, _), _, summary in extended:
+        np.testing.assert_allclose(params["head"], wanted.consensus[0]["head"], atol=1e-5)
+        assert summary["complete"] and summary["steps"] == 20
+    assert_result_of_release(train("a"), method)
+
+
+@pytest.mark.parametrize("folder", ["01d0b0fe"], indirect=True)
+@pytest.mark.parametrize(
+    "method", ["tree-all-reduce", pytest.param("dsgd", marks=pytest.mark.slow)]
+)
+def test_a_finished_run_of_01d0b0fe_is_served_to_a_site_that_missed_its_end(method, folder):
+    restore_finished(folder, method, "a")
+    served, fetched = at_both_sites(lambda x: train_of_01d0b0fe(method, folder, x, serve=x == "a"))
+    assert_result_of_release(fetched, method)
+    np.testing.assert_array_equal(fetched.consensus[0]["head"], served.consensus[0]["head"])
+    assert fetched.summary["result_from"] == "a" and not served.summary["unconfirmed_neighbors"]
+
+
 def test_a_stored_run_without_masks_needs_consent_only_until_it_has_finished(folder):
     train = functools.partial(site_program.train, "tree-all-reduce", folder, passes_state=False)
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
@@ -56,32 +152,25 @@ def test_a_stored_run_without_masks_needs_consent_only_until_it_has_finished(fol
     np.testing.assert_allclose(head, HEADS["tree-all-reduce"], atol=1e-5)
 
 
-@pytest.mark.filterwarnings("ignore:Package versions have changed")
 def test_other_initial_parameters_are_still_refused(folder, monkeypatch):
     monkeypatch.setitem(site_program.PARAMS, "base", np.eye(3, dtype=np.float32))
     with pytest.raises(ValueError, match="the initial parameter base is not the same"):
         site_program.train("diloco", folder, "a", passes_state=False)
 
 
-@pytest.mark.filterwarnings("ignore:Package versions have changed")
 @pytest.mark.parametrize("folder", ["f8f7ed5c"], indirect=True)
-@pytest.mark.parametrize(
-    ("method", "best_loss"),
-    [("tree-all-reduce", 1.165256), ("diloco", 1.205863), ("qg-dsgdm-n", 1.633484)],
-)
-def test_a_validated_run_of_f8f7ed5c_keeps_its_best_model(method, best_loss, folder):
+def test_a_validated_run_of_f8f7ed5c_keeps_its_best_model(folder):
+    method = "tree-all-reduce"
+
     def train(name):
         return site_program.train(method, folder, name, False, **site_program.VALIDATION)
 
-    with concurrent.futures.ThreadPoolExecutor(2) as pool:
-        results = list(pool.map(train, "ab"))
-    for (params, _), _, summary in results:
+    for (params, _), _, summary in at_both_sites(train):
         np.testing.assert_allclose(params["head"], HEADS[method], atol=0.1)
-        assert summary["best_validation"]["pooled"]["loss"] == pytest.approx(best_loss)
+        assert summary["best_validation"]["pooled"]["loss"] == pytest.approx(BEST_LOSSES[method])
         assert summary["validation"]["sites"] == 2 and not summary["sites_without_result"]
 
 
-@pytest.mark.filterwarnings("ignore:Package versions have changed")
 @pytest.mark.parametrize("folder", ["f8f7ed5c"], indirect=True)
 def test_a_site_without_its_directory_rejoins_a_validated_gossip_run_of_f8f7ed5c(folder):
     def train(name):
@@ -99,31 +188,23 @@ def test_a_site_without_its_directory_rejoins_a_validated_gossip_run_of_f8f7ed5c
         assert not summary["sites_without_result"] and not summary["sites_with_other_consensus"]
 
 
-@pytest.mark.filterwarnings("ignore:Package versions have changed")
 @pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally")
 @pytest.mark.parametrize("folder", ["689b4683"], indirect=True)
-@pytest.mark.parametrize(
-    ("method", "weights", "tolerance"),
-    [
-        # With sums, site b copies the state of site a, including the inner optimizer of diloco. The
-        # remaining sums are compressed layer by layer.
-        ("tree-all-reduce", [0.7795606, 0.2470298], 0.001),
-        ("diloco", [0.9205359, 0.0846139], 0.005),
-        ("all-reduce", [0.7795626, 0.2469587], 1e-5),
-        # Site b repeats its steps with the logged messages.
-        ("fedavg", [0.9480928, 0.0516437], 1e-5),
-    ],
-)
-def test_a_run_of_689b4683_with_stacked_layers_resumes(method, weights, tolerance, folder):
-    with concurrent.futures.ThreadPoolExecutor(2) as pool:
-        results = list(pool.map(lambda name: compressed_program.train(method, folder, name), "ab"))
+def test_exact_averages_of_689b4683_with_stacked_layers_resume(folder):
+    results = at_both_sites(functools.partial(compressed_program.train, "all-reduce", folder))
     for (layers, _), _, summary in results:
-        np.testing.assert_allclose(layers[1, :2, 0], weights, atol=tolerance)
+        np.testing.assert_allclose(layers[1, :2, 0], [0.7795626, 0.2469587], atol=1e-5)
         np.testing.assert_array_equal(layers, results[0].consensus[0])
         assert summary["steps"] == compressed_program.STEPS
 
 
-@pytest.mark.filterwarnings("ignore:Package versions have changed")
+@pytest.mark.parametrize("folder", ["689b4683"], indirect=True)
+@pytest.mark.parametrize("method", ["tree-all-reduce", "diloco", "fedavg"])
+def test_compressed_sums_and_local_steps_of_689b4683_have_no_common_step(method, folder):
+    train = functools.partial(compressed_program.train, method, folder)
+    assert_refused_and_unchanged(train, folder / method)
+
+
 @pytest.mark.parametrize("folder", ["ad3ce27e"], indirect=True)
 def test_a_run_of_ad3ce27e_is_resumed_and_extended(folder):
     errors = []

@@ -82,7 +82,9 @@ def test_one_model_has_the_same_scores_everywhere(seed, tmp_path, monkeypatch):
     assert summary["consensus_loss"] == pytest.approx(expected["loss"], rel=1e-5)
 
     # The keys of image sites weight the sites equally.
-    at_each = scoring.SiteEvaluation(on_all, [1] * len(shards), dict(enumerate(shards)), {1: 2})
+    at_each = scoring.SiteEvaluation(
+        {k: on_all.on(x, 2 if k == 1 else None) for k, x in enumerate(shards)}
+    )
     summary = at_each((stacked, {}))
     means = {name: np.nanmean([site[name] for site in at_sites]) for name in expected}
     assert_scores({name: summary[f"local_{name}_mean"] for name in means}, means, means)

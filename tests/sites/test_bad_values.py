@@ -11,7 +11,7 @@ import ccl_jax
 from ccl_jax.sites._transport.node import Node
 from ccl_jax.training.divergence import Diverged
 from tests.sites.test_sum_over_sites import begin, log_of
-from tests.support import array_sites
+from tests.support import array_sites, real_sites
 from tests.support.array_sites import NAMES, RING
 
 X = np.random.default_rng(0).normal(size=(24, 3)).astype(np.float32)
@@ -45,8 +45,8 @@ def linear(w, x):
 
 
 def train(folder, data, name="a", model=linear, loss=optax.squared_error, method=None, **arguments):
-    method = method or {"algorithm": optax.sgd(0.01)}
-    _, step = ccl_jax.make_train_step(model, RING, loss_fn=loss, **method)
+    method = {"topology": RING} | (method or {"algorithm": optax.sgd(0.01)})
+    _, step = ccl_jax.make_train_step(model, loss_fn=loss, **method)
     usual = {"sites": folder / "sites.toml", "name": name, "workdir": folder / name, "devices": 1}
     usual |= {"batch_size": 8, "steps": 9, "trust_peers": True}
     return ccl_jax.train_at_site(step, np.full((5, 3), 0.5, np.float32), data, **usual | arguments)
@@ -78,6 +78,11 @@ def masked_cross_entropy(logits, labels):
     return jnp.where(labels == -100, 0, losses)
 
 
+def casting_cross_entropy(logits, labels):
+    """The cast turns NaN into the class 0, so the loss stays finite."""
+    return optax.softmax_cross_entropy_with_integer_labels(logits, labels.astype(jnp.int32))
+
+
 CLASSIFIER = {"model": lambda w, x: x @ w.T, "loss": masked_cross_entropy}
 EXACT = {"algorithm": "tree-all-reduce", "hyperparameters": {"optimizer": optax.sgd(0.01)}}
 WITH_GAPS = changed(X, np.s_[::2, 0], np.nan)
@@ -91,6 +96,11 @@ REFUSED = {
         (X, changed(Y, 5, np.nan)),
         {"loss": masked_error},
         "nan at the position [5]",
+    ),
+    "cast label": (
+        (X, changed(IDS[:, 0], 5, np.nan, np.float32)),
+        CLASSIFIER | {"loss": casting_cross_entropy, "method": EXACT},
+        "targets of data has nan at the position [5]",
     ),
     "target of a source": (Source(X, changed(Y, 23, np.nan)), {}, "nan at the position [23]"),
     "validation target": (
@@ -229,6 +239,28 @@ def test_a_finite_explosion_ends_the_run_at_all_sites(folder):
     for name, error in zip(NAMES, [future.exception(60) for future in futures], strict=True):
         assert isinstance(error, Diverged) and "The training loss has grown from" in str(error)
         assert (folder / name / "best.npz").exists() and not (folder / name / "model.npz").exists()
+
+
+def test_a_private_run_ends_as_usual_and_then_reports_an_explosion(folder):
+    method = {"algorithm": optax.sgd(1e4), "privacy": PRIVATE}
+    futures = [begin(train, folder, (X, Y), x, method=method, batch_size=None) for x in NAMES]
+    for name, error in zip(NAMES, [future.exception(60) for future in futures], strict=True):
+        assert isinstance(error, Diverged) and "The training loss has grown from" in str(error)
+        assert (folder / name / "model.npz").exists()
+
+
+@pytest.mark.slow
+def test_an_explosion_ends_a_masked_run_that_lacks_a_site(folder):
+    real_sites.write_site_file(folder, "abcd")
+    method = EXACT | {"hyperparameters": {"optimizer": optax.sgd(3.0)}, "secure_sums": True}
+    method["topology"] = ccl_jax.graphs.make("ring", 4)
+    options = {"method": method, "min_sites": 3, "patience": 0.5}
+    others = [begin(train, folder, (X, Y), name, **options) for name in "abc"]
+    with pytest.raises(array_sites.Crash):
+        train(folder, (X, Y), "d", on_step=array_sites.crash_at(2), **options)
+    for name, error in zip("abc", [future.exception(60) for future in others], strict=True):
+        assert isinstance(error, Diverged) and "exploded at 3 of 3 sites" in str(error)
+        assert not (folder / name / "model.npz").exists()
 
 
 def test_a_loss_that_grows_at_only_one_site_is_no_explosion(folder):

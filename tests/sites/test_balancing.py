@@ -41,7 +41,7 @@ def seconds(monkeypatch):
 
     def report(self, state):
         next(trial_steps(self, state))
-        return itertools.repeat([by_site[self._exchange.here[0]], 0.0])
+        return itertools.repeat([by_site[self._exchange.site], 0.0])
 
     monkeypatch.setattr(SiteStep, "trial_steps", report)
     monkeypatch.setattr(balancing, "_ROUND_SECONDS", 0)
@@ -198,7 +198,7 @@ def test_a_simulation_says_that_its_sites_are_equally_fast(digits, tmp_path, cap
 @pytest.mark.parametrize("name", ["exact", "fine-tuned"])
 def test_the_command_equals_the_simulation_of_its_sizes(name, digits, tmp_path, seconds):
     data, simulated = digits("ab"), tmp_path / "simulated"
-    method = ("--algorithm=tree-all-reduce",) if name == "exact" else (*FINE_TUNED, "--agents=2")
+    method = ("--algorithm=tree-all-reduce",) if name == "exact" else FINE_TUNED
     flags = [*with_network(method, tmp_path), "--batch_size=16", "--epochs=1"]
     assert digits_of_sites.simulate(data, simulated, *flags, "--site_batch_size=b=4") == 0
     real_sites.write_site_file(tmp_path, "ab")

@@ -8,8 +8,7 @@ import pytest
 import ccl_jax
 from ccl_jax.sites._transport import comparison
 from ccl_jax.sites.arrays import _columns
-from tests.sites.test_connections import wait_until
-from tests.sites.test_sum_over_sites import begin, log_of, results, total
+from tests.sites.test_sum_over_sites import begin, results, total
 
 pd = pytest.importorskip("pandas")
 
@@ -34,12 +33,13 @@ def train(folder, name, inputs, **arguments):
 
 
 def test_other_columns_are_named_even_beyond_a_site_without_names(folder):
-    a, b = begin(train, folder, "a", TABLE), begin(train, folder, "b", TABLE.to_numpy())
-    wait_until(lambda: "Connected" in log_of(folder, "a"))
-    error = begin(train, folder, "c", REORDERED).exception(60)
-    assert isinstance(error, ValueError) and "table[columns]" in str(error)
-    assert "['height', 'sugar', 'age'] at c, but ['height', 'age', 'sugar'] at a" in str(error)
-    for result in results([a, b, begin(train, folder, "c", REORDERED[NAMES])]):
+    inputs = {"a": TABLE, "b": TABLE.to_numpy(), "c": REORDERED}
+    for future in [begin(train, folder, name, x) for name, x in inputs.items()]:
+        error = future.exception(60)
+        assert isinstance(error, ValueError) and "table[columns]" in str(error)
+        assert "['height', 'age', 'sugar'] at a, but ['height', 'sugar', 'age'] at c" in str(error)
+    inputs["c"] = REORDERED[NAMES]
+    for result in results([begin(train, folder, name, x) for name, x in inputs.items()]):
         np.testing.assert_allclose(result.consensus[0], [3, -1, 2], atol=1e-3)  # SGD's remainder.
 
 
@@ -58,7 +58,7 @@ class Rows:
 
 def difference(one, other):
     own, theirs = (_columns.to_settings(_columns.of_data(x), sites=2) for x in (one, other))
-    return comparison.describe_difference("a", own, "b", theirs)
+    return comparison.describe_sites({"a": own, "b": theirs})
 
 
 WIDE = pd.DataFrame(columns=[f"gene {k}" for k in range(5000)])

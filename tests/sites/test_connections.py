@@ -12,60 +12,95 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from ccl_jax.sites._transport import diagnosis, identity, session
+from ccl_jax.runs.storage.directory import RunDirectory
+from ccl_jax.sites._transport import frames, identity
+from ccl_jax.sites._transport.board import Board
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites._transport.roster import Roster
-from ccl_jax.sites._transport.session import Process
+from ccl_jax.sites._transport.protection import Protection
+from ccl_jax.sites._transport.session import Log
 from ccl_jax.sites._transport.site_file import Entry
-from ccl_jax.sites.driver.neighbors import Behind, Neighbors, Rejoining
-from ccl_jax.sites.driver.start import Start
-from ccl_jax.sites.driver.step import sweeps
+from ccl_jax.sites.driver import call as calls
+from ccl_jax.sites.driver import rehearsal
+from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.driver.disclosure import Disclosure
+from ccl_jax.sites.driver.meeting import Group
+from ccl_jax.sites.driver.points import Offer
+from ccl_jax.sites.driver.run_identity import OwnData
+from ccl_jax.sites.driver.site_log import SiteLog
+from ccl_jax.sites.driver.step import sums
 from tests.support.real_sites import Proxy, free_addresses
+
+pytestmark = pytest.mark.usefixtures("quick_redial")
+
+METHOD = "/ccl_jax.Sites2/Link"
+PUBLIC_ONLY = Disclosure("sum", [], [])
 
 
 class Sites:
-    """The keys and entries of the sites a, b, ... on a chain."""
+    """The keys and entries of the sites a, b, ... on a chain. Calls need a `folder`."""
 
-    def __init__(self, count=2):
+    def __init__(self, count=2, folder=None):
         names = "abcdefgh"[:count]
         self.keys, certificates = zip(*(identity.create(name, 1) for name in names), strict=True)
         self.entries = list(map(Entry, names, free_addresses(count), certificates))
-        self.graph, self.notes = nx.path_graph(count), []
+        self.graph, self.notes, self.folder = nx.path_graph(count), [], folder
 
     def changed(self, site, **fields):
         return [x._replace(**fields) if k == site else x for k, x in enumerate(self.entries)]
 
-    def node(
-        self, site, entries=None, key=None, listen=None, settings=None, is_check=False, proxy=None
-    ):
-        links = {
-            other: Link(self.entries[other].name, is_trusted=True) for other in self.graph[site]
-        }
-        roster = Roster(len(self.entries), lambda entry: True)
-        process = Process(
-            self.entries[site].name, settings or {}, roster, links, self.notes.append, is_check
+    def node(self, site, entries=None, key=None, listen=None, proxy=None):
+        """Returns a node whose links have opened the same channel as those of all others."""
+        links = {other: Link(self.entries[other].name) for other in self.graph[site]}
+        for link in links.values():
+            link.open(1)
+        board, log = Board(site, links, lambda row: True), Log(lambda _: None, self.notes.append)
+        return Node(
+            entries or self.entries, site, key or self.keys[site], board, log, listen, proxy
         )
-        return Node(entries or self.entries, site, key or self.keys[site], process, listen, proxy)
 
-    def neighbors(self, node, patience=60, rejoining=None, min_sites=None):
-        neighbors = Neighbors(node, self.graph, patience, self.notes.append, min_sites)
-        neighbors.start({}, rejoining)
-        return neighbors
+    def call(self, site, settings=None, **options):
+        connection, directory = self._place(site, **options)
+        own = OwnData("", {"site": site}, connection, directory)
+        described = ("sum x", settings or {}, own, PUBLIC_ONLY)
+        return calls.Call(connection, directory.path, SiteLog(None), self.graph, *described)
 
-    def start(self, node, facts="facts"):
-        neighbors = Neighbors(node, self.graph, 0, self.notes.append)
-        return Start(node, neighbors, {"facts": facts}, self.notes.append)
+    def check(self, site, seconds=0.3, settings=None, **options):
+        """Returns the findings of --check without data."""
+        place = self._place(site, patience_seconds=seconds, **options)
+        return rehearsal.check(*place, self.graph, settings or {}, None, PUBLIC_ONLY, None)
+
+    def _place(self, site, entries=None, key=None, **options):
+        ledger = self.folder / f"{site}.jsonl"
+        connection = Connection(
+            entries or self.entries, site, key or self.keys[site], ledger, **options
+        )
+        return connection, RunDirectory(self.folder / str(site))
 
 
-def swap(neighbors, step, values):
-    """Sends an array to all neighbours, and returns theirs."""
-    format = Arrays((Spec.of(values),))
-    neighbors.begin_step(step)
-    outgoing = dict.fromkeys(neighbors.edges, (format, [values]))
-    received = neighbors.swap("x", outgoing, dict.fromkeys(neighbors.edges, format))
-    return {edge[1]: arrays[0] for edge, arrays in received.items()}
+def swap(node, values):
+    """Sends an array to the only neighbour, and returns that of the neighbour."""
+    (link,), format = node.board.links.values(), Arrays((Spec.of(values),))
+    deadline = time.monotonic() + 200
+
+    def wait():
+        assert time.monotonic() < deadline
+
+    link.send("x", format, [values], Protection.PUBLIC, consents=False)
+    return link.receive("x", format, wait)[0]
+
+
+def is_connected(node):
+    return bool(node.board.own.links)
+
+
+def meet(call):
+    """Returns the roster of a call's first meeting."""
+    group = Group(call)
+    with call.connected():
+        group.meet(Offer())
+    return group.entries()
 
 
 def in_threads(*functions):
@@ -91,26 +126,24 @@ def test_dropped_connections_lose_nothing_and_the_cable_shows_no_content():
         )
 
         def talk(node):
-            neighbors = sites.neighbors(node)
             for step in range(40):
                 if node is first and step in (10, 25):
                     proxy.drop_connections()
-                (values,) = swap(neighbors, step, np.append(secret, np.uint8(step))).values()
-                assert values[-1] == step
-            return neighbors.record.missed
+                assert swap(node, np.append(secret, np.uint8(step)))[-1] == step
 
         with first, second:
-            assert in_threads(lambda: talk(first), lambda: talk(second)) == [{}, {}]
+            in_threads(lambda: talk(first), lambda: talk(second))
+    assert proxy.connections >= 3
     assert len(proxy.recorded) > 80 * len(secret)
     assert b"patient record" not in proxy.recorded
 
 
-def test_a_site_that_only_dials_out_forwards_the_roster():
-    sites = Sites(3)
-    nodes = [sites.node(site, sites.changed(1, address=None)) for site in range(3)]
-    with nodes[2], nodes[0], nodes[1]:
-        agree = [lambda n=n: sites.start(n, n.site).wait_for_entries() for n in nodes]
-        assert in_threads(*agree) == [[{"facts": 0}, {"facts": 1}, {"facts": 2}]] * 3
+def test_a_site_that_only_dials_out_forwards_the_roster(tmp_path):
+    sites = Sites(3, tmp_path)
+    entries = sites.changed(1, address=None)
+    rosters = in_threads(*(lambda k=k: meet(sites.call(k, entries=entries)) for k in range(3)))
+    assert [entry["facts"] for entry in rosters[0]] == [{"site": k} for k in range(3)]
+    assert rosters == [rosters[0]] * 3
 
 
 def test_neighbours_without_any_address_are_refused():
@@ -126,15 +159,16 @@ def test_only_neighbours_with_their_certificates_are_answered():
 
     def first_frame(channel):
         with channel, contextlib.suppress(grpc.RpcError):
-            return next(channel.stream_stream("/ccl_jax.Sites1/Link")(iter([]), timeout=10))
+            return next(channel.stream_stream(METHOD)(iter([]), timeout=10))
 
     def with_tls(key=None, certificate=None):
         chain = certificate and identity.to_pem(certificate)
         credentials = grpc.ssl_channel_credentials(root, key, chain)
         return first_frame(grpc.secure_channel(server.address, credentials, options))
 
-    with sites.node(2):
-        assert b"settings" in with_tls(sites.keys[1], sites.entries[1].certificate)
+    with sites.node(2) as node:
+        hello = frames.encode(frames.Kind.HELLO, node.board.instance)
+        assert with_tls(sites.keys[1], sites.entries[1].certificate) == hello
         assert first_frame(grpc.insecure_channel(server.address)) is None
         assert with_tls() is None
         assert with_tls(*identity.create("b", 1)) is None  # The right name with another key.
@@ -152,14 +186,14 @@ def certificate_for(key, subject, issuer, issuer_key):
     return builder.sign(issuer_key, hashes.SHA256())
 
 
-def call(server, key, certificate, frames):
+def call(server, key, certificate, sent):
     """Sends frames to a site, and returns its answers."""
     credentials = grpc.ssl_channel_credentials(
         identity.to_pem(server.certificate), key, identity.to_pem(certificate)
     )
     options = [("grpc.ssl_target_name_override", identity.TLS_NAME)]
     with grpc.secure_channel(server.address, credentials, options) as channel:
-        return list(channel.stream_stream("/ccl_jax.Sites1/Link")(iter(frames), timeout=10))
+        return list(channel.stream_stream(METHOD)(iter(sent), timeout=10))
 
 
 def test_a_certificate_that_a_listed_site_has_signed_is_refused():
@@ -171,7 +205,7 @@ def test_a_certificate_that_a_listed_site_has_signed_is_refused():
     assert refusal.value.code() == grpc.StatusCode.PERMISSION_DENIED
     (warning,) = sites.notes
     assert "not in the site file" in warning and identity.fingerprint(signed) in warning
-    assert node.process.links[0].bytes_sent == 0
+    assert node.board.links[0].bytes_sent == 0
 
 
 def test_the_sender_of_an_oversized_frame_is_named():
@@ -186,180 +220,137 @@ def test_keys_that_were_created_with_one_name_work_unless_their_subjects_are_equ
     key, certificate = identity.create("a", 1)
     entries = sites.changed(1, certificate=certificate)
     with sites.node(1, entries, key), sites.node(0, entries) as first:
-        wait_until(first.process.connections)
+        wait_until(lambda: is_connected(first))
     subject = entries[0].certificate.subject  # As in the certificates of earlier releases.
     entries = sites.changed(1, certificate=certificate_for(key, subject, subject, key))
     with pytest.raises(ValueError, match="b and a were created with the same --name"):
         sites.node(1, entries, key)
 
 
-def check(node, seconds=0.3):
-    with node:
-        return diagnosis.check(node, seconds)
+def test_checks_at_all_sites_pass(tmp_path):
+    sites = Sites(folder=tmp_path)
+    for findings in in_threads(*(lambda k=k: sites.check(k, 20) for k in range(2))):
+        assert findings.problems == {"a": None, "b": None} and findings.refusal is None
 
 
-def test_checks_at_all_sites_pass():
-    sites = Sites()
-    checks = [lambda k=k: check(sites.node(k, is_check=True), 20) for k in range(2)]
-    assert in_threads(*checks) == [{"a": None, "b": None}] * 2
+def test_a_check_names_an_unreachable_site(tmp_path):
+    sites = Sites(folder=tmp_path)
+    assert "b is unreachable at 127.0.0.1" in sites.check(0).problems["b"]
+    assert "a has not connected to 127.0.0.1" in sites.check(1).problems["a"]
 
 
-def test_a_check_names_an_unreachable_site():
-    sites = Sites()
-    assert "b is unreachable at 127.0.0.1" in check(sites.node(0, is_check=True))["b"]
-    assert "a has not connected to 127.0.0.1" in check(sites.node(1, is_check=True))["a"]
-
-
-def test_a_check_names_a_wrong_certificate_at_both_ends():
-    sites = Sites()
+def test_a_check_names_a_wrong_certificate_at_both_ends(tmp_path):
+    sites = Sites(folder=tmp_path)
     key, certificate = identity.create("b", 1)
     renewed = sites.changed(1, certificate=certificate)
     with sites.node(1, renewed, key):
-        assert "presents the wrong certificate" in check(sites.node(0, is_check=True))["b"]
+        assert "presents the wrong certificate" in sites.check(0).problems["b"]
     with sites.node(0):
-        problem = check(sites.node(1, renewed, key, is_check=True))["a"]
+        problem = sites.check(1, entries=renewed, key=key).problems["a"]
     assert problem.startswith("a rejects the certificate of b")
 
 
-def test_an_expired_certificate_is_refused_and_named():
-    sites = Sites()
+def test_an_expired_certificate_is_refused_and_named(tmp_path):
+    sites = Sites(folder=tmp_path)
     key, certificate = identity.create("b", -1)
     entries = sites.changed(1, certificate=certificate)
     with sites.node(1, entries, key):
-        assert (
-            "The certificate of b expired on" in check(sites.node(0, entries, is_check=True))["b"]
-        )
+        assert "The certificate of b expired on" in sites.check(0, entries=entries).problems["b"]
 
 
-def test_a_check_names_different_settings_and_does_not_disturb_the_other_site():
-    sites = Sites()
-    with sites.node(1, settings={"lr": 0.1, "epochs": 3}) as running:
-        problem = check(sites.node(0, settings={"lr": 0.2}, is_check=True), 20)["b"]
-        assert running.process.failure is None and not running.process.connections()
-    assert "lr is 0.2 at a" in problem and "0.1 at b" in problem
+def test_a_check_names_different_settings_and_does_not_disturb_the_other_site(tmp_path):
+    sites = Sites(folder=tmp_path)
+
+    def check_and_start():
+        findings = sites.check(0, 20, {"lr": 0.2})
+        meet(sites.call(0, {"lr": 0.1}))
+        return findings
+
+    findings, roster = in_threads(check_and_start, lambda: meet(sites.call(1, {"lr": 0.1})))
+    assert "lr is 0.2 at a and 0.1 at b" in findings.refusal and len(roster) == 2
 
 
-def test_of_two_sites_with_different_settings_the_later_one_exits():
-    sites = Sites()
-    with sites.node(1, settings={"lr": 0.1}) as earlier:
-        time.sleep(0.1)
-        with sites.node(0, settings={"lr": 0.2}) as later:
-            with pytest.raises(ValueError, match=r"lr is 0.2 at a and 0.1 at b"):
-                sites.start(later).wait_for_entries()
-            wait_until(lambda: sites.notes)
-        assert earlier.process.failure is None
-    assert sites.notes[0].startswith("warning: The sites differ: lr is 0.1 at b")
+def test_all_sites_report_all_differences_at_their_first_meeting(tmp_path):
+    sites = Sites(3, tmp_path)
+    settings = [{"lr": 0.2, "epochs": 3}, {"lr": 0.1, "epochs": 3}, {"lr": 0.1, "epochs": 4}]
+
+    def refuse(site):
+        expected = r"lr is 0.2 at a and 0.1 at b, c; epochs is 3 at a, b and 4 at c"
+        with pytest.raises(ValueError, match=expected):
+            meet(sites.call(site, settings[site]))
+
+    in_threads(*(lambda k=k: refuse(k) for k in range(3)))
 
 
-def test_a_site_that_is_started_twice_is_named(monkeypatch):
-    monkeypatch.setattr(session, "_DUPLICATE_SECONDS", 0)
-    sites = Sites()
+def test_a_site_that_is_started_twice_is_named(monkeypatch, tmp_path):
+    monkeypatch.setattr(calls, "_DUPLICATE_SECONDS", 0)
+    sites = Sites(folder=tmp_path)
     with sites.node(1), sites.node(0) as first:
-        wait_until(first.process.connections)
-        connection = first.process.links[1].connection
+        wait_until(lambda: len(first.board.reachable()) == 2)
+        connection = first.board.links[1].connection
         with pytest.raises(ValueError, match=r"a cannot listen on .* started twice"):
-            check(sites.node(0, is_check=True))
-        # As if on another machine.
-        (elsewhere,) = free_addresses(1)
-        problems = check(sites.node(0, listen=elsewhere, is_check=True), 20)
+            sites.check(0)
+        (elsewhere,) = free_addresses(1)  # As if on another machine.
+        problems = sites.check(0, 20, listen=elsewhere).problems
         assert all("This site was started twice" in problem for problem in problems.values())
-        with sites.node(0, listen=elsewhere) as second, pytest.raises(ValueError, match="twice"):
-            sites.start(second).wait_for_entries()
-        assert first.process.links[1].connection is connection
+        with pytest.raises(ValueError, match="twice"):
+            meet(sites.call(0, listen=elsewhere))
+        assert first.board.links[1].connection is connection
 
 
-@pytest.mark.parametrize("tolerates_loss", [False, True])
-def test_the_sender_of_a_non_finite_value_is_named(tolerates_loss):
-    sites = Sites()
-    with sites.node(0) as honest, sites.node(1) as faulty:
-        min_sites = 1 if tolerates_loss else None
-        receiver = sites.neighbors(honest, rejoining=Rejoining(10, 1, list), min_sites=min_sites)
-        sender = sites.neighbors(faulty)
-        nan = np.full(3, np.nan, np.float32)
-        sender.begin_step(0)
-        sender.swap("x", {(1, 0): (Arrays((Spec.of(nan),)), [nan])}, {})
-        expected = "b sent a non-finite value in 'x' at step 1"
-        if tolerates_loss:
-            assert swap(receiver, 0, np.zeros_like(nan)) == {}
-            assert expected in sites.notes[0] and receiver.record.missed == {"1": [[1, 1]]}
-        else:
-            with pytest.raises(ConnectionError, match=expected):
-                swap(receiver, 0, np.zeros_like(nan))
-        wait_until(lambda: faulty.process.failure)
-        assert expected in str(faulty.process.failure)
+def work_together(sites, work, **options):
+    """Repeats `work(group)` after each meeting; returns each site's result or connection error."""
+    have_ended = threading.Barrier(len(sites.graph), timeout=30)
+
+    def run(site):
+        group = Group(call := sites.call(site, **options))
+
+        def begin_and_work(offers):
+            call.begin(call.roster or group.entries())
+            return work(group)
+
+        try:
+            with call.connected():
+                result, _ = group.complete(Offer, begin_and_work, [])
+                have_ended.wait()  # The others may still need this site's messages.
+                return result
+        except (ConnectionError, calls.Unfit) as error:
+            have_ended.wait()
+            return error
+
+    return in_threads(*(lambda k=k: run(k) for k in sites.graph))
 
 
-class Ring(Sites):
-    """Five sites that take 60 steps with two exchanges each, and then compute a sum."""
-
-    def __init__(self):
-        super().__init__(5)
-        self.graph = nx.cycle_graph(5)
-
-    def train(self, node, before_step=lambda neighbors, step: None):
-        model = [np.array([node.site], np.float32)]
-        neighbors, step = self.neighbors(node, 0.2, Rejoining(60, 8, lambda: model), min_sites=3), 0
-        while step < 60:
-            before_step(neighbors, step)
-            try:
-                swap(neighbors, step, model[0])
-                format = Arrays((Spec.of(model[0]),))
-                outgoing = dict.fromkeys(neighbors.edges, (format, model))
-                neighbors.swap("y", outgoing, dict.fromkeys(neighbors.edges, format))
-                step += 1
-            except Behind as behind:
-                step, model = neighbors.skip_ahead(behind.neighbor, model)
-        return int(sweeps.total(neighbors, "sites", {node.site: [np.array(1)]})[0])
-
-    def open(self, stack, sites):
-        nodes = [stack.enter_context(self.node(site)) for site in reversed(sites)][::-1]
-        for node in nodes:
-            expected = len(set(self.graph[node.site]) & set(sites))
-            wait_until(lambda node=node, count=expected: len(node.process.connections()) >= count)
-        return nodes
+def count_members(group, own=1.0):
+    return int(sums.total(group, "x", [np.float32([own])], Protection.PUBLIC)[0][0])
 
 
-@pytest.mark.parametrize("returns_at", [30, 58, 59])
-def test_a_site_may_return_while_one_of_its_neighbours_waits_for_the_other(returns_at):
-    """Site 3 is slow, so site 1 is already inside a later step, or in the final sum."""
-    ring, has_paused = Ring(), threading.Event()
+@pytest.mark.parametrize("min_sites", [None, 2])
+def test_the_sender_of_a_non_finite_value_is_named(min_sites, tmp_path):
+    sites = Sites(3, tmp_path)
 
-    def pause(neighbors, step):
-        if step == returns_at and not has_paused.is_set():
-            time.sleep(0.3)
-            has_paused.set()
-            wait_until(lambda: neighbors.links[2].next_to_send is not None)
+    def work(group):
+        return count_members(group, np.nan if group.site == 2 else 1)
 
-    def return_late(stack):
-        has_paused.wait()
-        return ring.train(ring.open(stack, [2])[0])
-
-    with contextlib.ExitStack() as stack:
-        nodes = ring.open(stack, [0, 1, 3, 4])
-        runs = [lambda n=n: ring.train(n, pause) if n.site == 3 else ring.train(n) for n in nodes]
-        assert in_threads(*runs, lambda: return_late(stack)) == [5] * 5
+    results = work_together(sites, work, min_sites=min_sites)
+    if min_sites:
+        assert results[:2] == [2, 2]
+    for error in results[2 if min_sites else 0 :]:
+        assert isinstance(error, ConnectionError)
+        assert "c sent a non-finite value in 'x'" in str(error)
 
 
-def test_a_sum_is_repeated_if_a_site_is_lost_during_it():
-    ring = Ring()
+def test_a_sum_is_repeated_if_a_site_is_lost_during_it(tmp_path):
+    sites = Sites(5, tmp_path)
+    sites.graph = nx.cycle_graph(5)
 
-    def leave_during_the_sum(node):
-        neighbors = ring.neighbors(node)
-        neighbors.begin_step(0)
-        neighbors._connected_graph()
-        node.__exit__(None, None, None)
+    def work(group):
+        if group.site == 1:
+            raise calls.Unfit  # Like a crash, this tells nobody.
+        return count_members(group)
 
-    def count_sites(node):
-        neighbors = ring.neighbors(node, 0.2, Rejoining(1, 8, list), min_sites=3)
-        neighbors.begin_step(0)
-        return int(sweeps.total(neighbors, "sites", {node.site: [np.array(1)]})[0])
-
-    with contextlib.ExitStack() as stack:
-        nodes = ring.open(stack, range(5))
-        runs = [
-            lambda n=n: leave_during_the_sum(n) if n.site == 1 else count_sites(n) for n in nodes
-        ]
-        assert in_threads(*runs) == [4, None, 4, 4, 4]
+    results = work_together(sites, work, min_sites=3, patience_seconds=0.2)
+    assert results[:1] + results[2:] == [4] * 4
 
 
 @pytest.mark.parametrize("megabytes", [10, pytest.param(500, marks=pytest.mark.slow)])
@@ -367,8 +358,5 @@ def test_large_messages_arrive(megabytes):
     sites = Sites()
     values = np.arange(megabytes * 250_000, dtype=np.int32)
     with sites.node(0) as first, sites.node(1) as second:
-        one, other = in_threads(
-            lambda: swap(sites.neighbors(first), 0, values),
-            lambda: swap(sites.neighbors(second), 0, -values),
-        )
-    assert (one[1] == -values).all() and (other[0] == values).all()
+        one, other = in_threads(lambda: swap(first, values), lambda: swap(second, -values))
+    assert (one == -values).all() and (other == values).all()

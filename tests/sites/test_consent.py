@@ -16,11 +16,11 @@ import ccl_jax
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites._transport.session import Session
 from ccl_jax.sites.driver import stored_sums
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS
-from ccl_jax.sites.driver.step.exchange import Exchange
-from ccl_jax.sites.driver.step.secure_sums import total_of_all_sites
+from ccl_jax.sites.driver.step import collectives, sums
 from ccl_jax.tasks import heart
 from tests.sites.test_heart_example import write_hospitals
 from tests.support import real_sites, tiny_main  # noqa: F401 (registers the model mlp)
@@ -96,8 +96,8 @@ def received(monkeypatch):
     """The name and the decoded value of every message that any site receives."""
     messages, receive = [], Link.receive
 
-    def keep(link, key, name, *others):
-        value = receive(link, key, name, *others)
+    def keep(link, name, *others):
+        value = receive(link, name, *others)
         messages.append((name, jax.tree.map(np.array, value)))
         return value
 
@@ -112,7 +112,7 @@ def sent(monkeypatch):
 
     def record(session):
         for frame in outgoing(session):
-            recorded.append(frames.decode(frame))
+            recorded.append(bytes(frame))
             yield frame
 
     monkeypatch.setattr(Session, "outgoing", record)
@@ -120,13 +120,13 @@ def sent(monkeypatch):
 
 
 def assert_only_refusals(sent):
-    """The frames have no data, no roster, and no setting except for the refusal and the stage."""
-    kinds = {"DATA" if isinstance(frame, frames.Chunk) else frame.kind.name for frame in sent}
-    assert {"HELLO"} <= kinds <= {"HELLO", "FAILED", "NOTED", "ALIVE", "BYE"}
-    for hello in (frame.fields for frame in sent if frame.kind == frames.Kind.HELLO):
-        assert hello["settings"].keys() - {"stage"} == {"refusal"}
-        assert not hello["settings"].get("stage", {}).get("checksums")
-        assert hello["roster"] == {"statuses": {}, "agreed": []}
+    """The frames have no data, and the rows have neither settings nor entries."""
+    decoded = list(map(frames.decode, sent))
+    assert {frame.kind.name for frame in decoded} <= {"HELLO", "ROW", "ASK", "PING", "PONG"}
+    rows = [frames.decode_json(bytes(x.body)) for x in decoded if x.kind == frames.Kind.ROW]
+    fields = {name for row in rows for name in row}
+    of_process = {"site", "name", "links", "call", "mark", "run", "is_check", "has_met"}
+    assert fields - of_process in ({"failure"}, {"objection"})
 
 
 def count_recovered(records, received):
@@ -275,7 +275,7 @@ def test_a_site_whose_guarantee_does_not_hold_refuses_and_keeps_the_reason(
     assert run("--dp_epsilon=3", "--dp_sample_rate=1", "--class_names=0,1") == {2}
     errors = capsys.readouterr().err
     assert errors.count("without a useful privacy guarantee") >= 3 and "occurs 90 times" in errors
-    assert received == [] and "90 times" not in str(sent)
+    assert received == [] and b"90 times" not in b"".join(sent)
 
 
 def test_a_check_lists_the_exact_sums_of_a_private_task(tmp_path, registries, capsys):
@@ -381,14 +381,14 @@ def test_the_transport_refuses_an_exact_message_that_the_ledger_lacks(
     trust_peers, tmp_path, received, monkeypatch
 ):
     """A new feature adds a masked sum of scores to the end of a private run, without declaring it."""
-    all_gather = Exchange.all_gather
+    gather = collectives.gather
 
-    def with_scores(exchange, name, values, is_valid, *protection):
+    def with_scores(exchange, name, *others):
         if name == "final report":
-            total_of_all_sites(exchange, "scores", dict.fromkeys(values, (np.ones(1),)))
-        return all_gather(exchange, name, values, is_valid, *protection)
+            sums.total(exchange, "scores", [np.ones(1)], Protection.NONE)
+        return gather(exchange, name, *others)
 
-    monkeypatch.setattr(Exchange, "all_gather", with_scores)
+    monkeypatch.setattr(collectives, "gather", with_scores)
     outcomes = train(tmp_path, 3, private_step(3), batch_size=None, trust_peers=trust_peers)
     assert_refused(outcomes, "does not cover a message")
     assert "masked scores" not in dict(received)

@@ -27,7 +27,7 @@ def test_sites_return_the_servers_model_despite_a_crash(folder):
         if site == "b":
             with pytest.raises(Crash):
                 train(program, folder, site, steps=12, checkpoint_every=4, on_step=crash_at(7))
-        return train(program, folder, site, steps=12)
+        return train(program, folder, site, steps=12, checkpoint_every=4)
 
     # The last complete round ends after ten steps.
     server = jax.tree.map(lambda x: x[0], array_sites.simulate(program, steps=10).params)

@@ -32,7 +32,7 @@ def update_seconds(monkeypatch):
     by_site = [1.0, 9.0, 2.0]
 
     def report(self, state):
-        return itertools.repeat([0.1, by_site[self._exchange.here[0]]])
+        return itertools.repeat([0.1, by_site[self._exchange.site]])
 
     monkeypatch.setattr(SiteStep, "trial_steps", report)
     monkeypatch.setattr(balancing, "_ROUND_SECONDS", 0)
@@ -67,16 +67,17 @@ def assert_simulated(results, program, steps=STEPS):
 
 
 def test_a_follower_skips_its_updates_and_gets_the_same_state(folder, monkeypatch):
-    repeated, repeat_update = [], SiteStep.repeat_update
+    skipped, without_update = [], SiteStep.without_update
 
-    def record(self, state, received):
-        repeated.append(int(state.step))
-        return repeat_update(self, state, received)
+    def record(self, state, item):
+        skipped.append(int(state.step))
+        return without_update(self, state, item)
 
-    monkeypatch.setattr(SiteStep, "repeat_update", record)
+    monkeypatch.setattr(SiteStep, "without_update", record)
+    monkeypatch.setattr(SiteStep, "repeat_update", lambda *_: pytest.fail("It made an update."))
     program = program_with()
     assert_simulated(at_all_sites(train, program, folder), program)
-    assert followers(folder) == "b" and repeated == [STEPS - 1]
+    assert followers(folder) == "b" and skipped == list(range(STEPS))
 
 
 @pytest.mark.slow_except("b-nothing")

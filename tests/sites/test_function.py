@@ -1,6 +1,5 @@
 """`train_at_site` over TLS on 127.0.0.1, with a thread for each site."""
 
-import concurrent.futures
 import functools
 import json
 import shutil
@@ -112,7 +111,7 @@ def test_sites_compute_the_simulation_despite_a_crash(name, folder):
         if site == "a":
             with pytest.raises(Crash):
                 train(program, folder, site, checkpoint_every=4, on_step=crash_at(7))
-        return train(program, folder, site, patience=np.inf)
+        return train(program, folder, site, checkpoint_every=4, patience=np.inf)
 
     results = at_all_sites(run)
     simulated = simulate(program, last_step=classifier("diloco")[0] if name == "diloco" else None)
@@ -147,10 +146,14 @@ def test_a_finished_run_is_returned_and_extended_but_not_changed(folder):
         train(program, folder, "a", data=(mapped[0], 1 - mapped[1]))
     with pytest.raises(ValueError, match="has already taken 5"):
         train(program, folder, "a", steps=4)
-    (folder / "a/checkpoints/5/consensus.npz").rename(folder / "aside")  # As after an interruption.
-    with pytest.raises(ValueError, match="has already taken 5"):
-        train(program, folder, "a", steps=5)
-    (folder / "aside").rename(folder / "a/checkpoints/5/consensus.npz")
+
+    def interrupt_extension(site):
+        with pytest.raises(Crash):
+            train(program, folder, site, on_step=crash_at(7), patience=1)
+
+    at_all_sites(interrupt_extension)
+    with pytest.raises(ValueError, match="has already taken 7"):
+        train(program, folder, "a", steps=7)
     extended, *_ = at_all_sites(train, program, folder)
     assert_close(extended.consensus[0], ccl_jax.consensus(simulate(program).params))
 
@@ -164,25 +167,61 @@ def test_a_gossip_site_without_its_directory_continues_the_optimizers_schedule(f
             with pytest.raises(Crash):
                 train(program, folder, site, steps=30, checkpoint_every=4, on_step=crash_at(16))
             shutil.rmtree(folder / site)
-        return train(program, folder, site, steps=30)
+        return train(program, folder, site, steps=30, checkpoint_every=4)
 
     state = at_all_sites(run)[1].state
     counts = [int(x[0]) for x in jax.tree.leaves(state.algorithm) if x.dtype == jnp.int32]
     assert counts == [30, 30]
-    assert "Rejoining" in (folder / "b/site.log").read_text()
+    assert "Received the model and optimizer state" in (folder / "b/site.log").read_text()
+
+
+def with_other_head():
+    return classifier(params=mlp_params() | {"head": mlp_params(1)["head"]})
+
+
+def test_sites_that_differ_all_report_every_difference_and_can_be_corrected(folder):
+    program = classifier()
+    mistakes = {"a": {}, "b": {"seed": 1}, "c": {"state": with_other_head()[1]}}
+
+    def refuse(site):
+        with pytest.raises(ValueError) as error:
+            train(program, folder, site, steps=2, **mistakes[site])
+        return str(error.value)
+
+    (message,) = set(at_all_sites(refuse))
+    assert "the initial parameter head is not the same at a, b as at c" in message
+    assert "seed is 0 at a, c and 1 at b" in message
+    assert all(x.summary["complete"] for x in at_all_sites(train, program, folder, steps=2))
 
 
 @pytest.mark.slow
-def test_a_site_with_other_parameters_is_refused_and_can_be_corrected(folder):
-    program, other = classifier(), classifier(params=mlp_params() | {"head": mlp_params(1)["head"]})
-    with concurrent.futures.ThreadPoolExecutor(2) as pool:
-        waiting = [pool.submit(train, program, folder, site) for site in "ab"]
-        real_sites.Processes(folder).wait_until(lambda: len(list(folder.glob("*/site.log"))) == 2)
-        with pytest.raises(
-            ValueError, match=r"differ: the initial parameter head is not the same at c as at ."
-        ):
-            train(other, folder, "c")
-        assert train(program, folder, "c").summary["complete"] and all(x.result() for x in waiting)
+def test_a_shared_value_that_only_one_site_passes_is_a_difference(folder):
+    program = classifier()
+
+    def refuse(site):
+        with pytest.raises(ValueError, match=r"sites differ: .*vocabulary"):
+            shared = {"vocabulary": ["yes", "no"]} if site == "b" else None
+            train(program, folder, site, steps=1, shared=shared)
+
+    at_all_sites(refuse)
+
+
+@pytest.mark.slow
+def test_a_mistake_at_a_restart_does_not_stop_the_run(folder):
+    program, other = classifier(), with_other_head()
+
+    def run(site):
+        if site == "c":
+            with pytest.raises(Crash):
+                train(program, folder, site, on_step=crash_at(3))
+            shutil.rmtree(folder / site)
+            with pytest.raises(ValueError, match="the initial parameter head is not the same"):
+                train(other, folder, site)
+        return train(program, folder, site)
+
+    for (params, _), _, summary in at_all_sites(run):
+        assert_close(params, ccl_jax.consensus(simulate(program).params))
+        assert summary["complete"]
 
 
 @pytest.mark.slow
@@ -216,9 +255,9 @@ def test_a_lost_directory_does_not_change_exact_averages(algorithm, local_steps,
     def run(site):
         if site == "b":
             with pytest.raises(Crash):
-                train(program, folder, site, checkpoint_every=2, on_step=crash_at(6))
+                train(program, folder, site, checkpoint_every=2, on_step=crash_at(10))
             shutil.rmtree(folder / site)
-        return train(program, folder, site)
+        return train(program, folder, site, checkpoint_every=2)
 
     (params, _), _, summary = at_all_sites(run)[1]
     assert_close(params, ccl_jax.consensus(simulate(program).params))

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import ccl_jax
-from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites._transport.link import Link
 from tests.support.array_sites import (
     NAMES,
     SHARDS,
@@ -91,25 +91,6 @@ def test_a_stopped_run_can_lose_its_summary_and_can_be_continued(folder):
     assert "planned_steps" not in summary
 
 
-@slow
-def test_a_site_that_repeats_its_steps_requests_a_stop_that_the_others_can_follow(
-    folder, monkeypatch
-):
-    monkeypatch.setattr(Neighbors, "announce_checkpoint", lambda *_: None)  # The logs stay whole.
-    program = classifier(secure_sums=False)  # With masks, no step is repeated from logs.
-
-    def run(site):
-        if site != "a":
-            return train(program, folder, site)
-        with pytest.raises(Crash):
-            train(program, folder, site, on_step=crash_at(7))
-        shutil.rmtree(folder / "a/checkpoints")
-        return train(program, folder, site, on_step=stop_at(2))
-
-    (end,) = {result.summary["steps"] for result in at_all_sites(run)}
-    assert 7 < end < STEPS
-
-
 @pytest.mark.parametrize("algorithm", ["tree-all-reduce", pytest.param("qg-dsgdm-n", marks=slow)])
 def test_early_stopping_keeps_the_model_with_the_lowest_pooled_loss(algorithm, folder):
     program = classifier(algorithm)
@@ -143,16 +124,19 @@ def test_a_site_that_has_missed_the_best_model_receives_it(folder):
             shutil.rmtree(folder / site)
         return train(program, folder, site, **options)
 
-    assert all(x.summary["best_validation"]["step"] < 9 for x in at_all_sites(run))
-    one, other = (ccl_jax.load_site_model(folder / x / "best.npz", mlp_params()) for x in "ab")
-    assert_close(one, other, atol=0)
+    bests = [result.summary["best_validation"] for result in at_all_sites(run)]
+    models = [ccl_jax.load_site_model(folder / x / "best.npz", mlp_params())[0] for x in NAMES]
+    for site, best, params in zip(NAMES, bests, models, strict=True):
+        assert_close(params, models[0], atol=0)
+        # The sums are masked, so only this site can have computed its own scores.
+        assert best["step"] < 9 and best["local"] == scores(params, site)
 
 
 @slow
 @pytest.mark.parametrize("shares", [None, True])
 def test_a_private_run_shares_its_scores_only_on_request(shares, folder, monkeypatch):
-    names, send = set(), Neighbors.send
-    monkeypatch.setattr(Neighbors, "send", lambda x, name, *y: names.add(name) or send(x, name, *y))
+    names, send = set(), Link.send
+    monkeypatch.setattr(Link, "send", lambda x, name, *y: names.add(name) or send(x, name, *y))
     mechanism = ccl_jax.privacy.Mechanism(noise_multiplier=1.0, steps=STEPS, dataset_size=40)
     program = classifier(privacy=mechanism)
 
@@ -250,7 +234,10 @@ def test_a_site_that_has_fetched_the_result_takes_part_in_an_extension(folder):
             program, folder, site, steps=5, serve=site == "a", patience=0.5
         )
 
-    assert at_all_sites(deliver)[1].summary["result_from"] == "a"
+    served, fetched, _ = at_all_sites(deliver)
+    assert fetched.summary["result_from"] == "a"
+    assert_close(fetched.consensus, served.consensus, atol=0)
+    assert not any(x.any() for x in jax.tree.leaves(fetched.state.algorithm))  # As in a new Adam.
     (params, _), _, summary = at_all_sites(train, program, folder)[1]
     assert_close(params, ccl_jax.consensus(simulate(program).params))
     assert summary["complete"] and not summary["result_from"]

@@ -1,4 +1,4 @@
-"""What `train_at_site` needs for large models: one copy, short logs, several devices, lazy data."""
+"""What `train_at_site` needs for large models: one copy, short restarts, several devices, lazy data."""
 
 import gc
 import json
@@ -18,9 +18,10 @@ from ccl_jax._core import memory_limit
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites.arrays._data import SiteData
-from ccl_jax.sites.driver import checkpoints, fingerprints, protocols, reductions
+from ccl_jax.sites.driver import fingerprints, reductions
 from ccl_jax.sites.driver.step import stages
 from tests.support.array_sites import (
+    NAMES,
     RING,
     STEPS,
     Crash,
@@ -115,36 +116,29 @@ def test_a_run_from_a_whole_state_saves_a_whole_model_and_accepts_other_sites(fo
     assert_close(ccl_jax.load_site_model(folder / "a", mlp_params(seed=1)), consensus, atol=0)
 
 
-@pytest.mark.parametrize("name", ["tree-all-reduce", pytest.param("all-reduce", marks=slow)])
+@pytest.mark.slow_except("tree-all-reduce-9")
+@pytest.mark.parametrize(
+    ("name", "continues_after"), [("tree-all-reduce", 9), ("all-reduce", 9), ("dsgd", 7)]
+)
 @pytest.mark.filterwarnings("ignore:all-reduce weights")
-def test_exact_averages_need_only_the_last_exchange_in_the_logs(name, folder, monkeypatch):
-    monkeypatch.setattr(protocols, "_SHORT_LOG_BYTES", 0)
-    program = classifier(name, secure_sums=False)  # With masks, no step is repeated from logs.
+def test_a_restart_repeats_steps_only_if_the_states_differ(name, continues_after, folder):
+    program, steps = classifier(name), {site: [] for site in NAMES}
 
     def run(site):
+        def record(state, _):
+            steps[site].append(int(state.step))
+
         if site == "a":
             with pytest.raises(Crash):
                 train(program, folder, site, checkpoint_every=7, on_step=crash_at(9))
-            logs = (
-                checkpoints.SiteCheckpoints(folder / "a/checkpoints")
-                .read_link_state(7, {}, [])
-                .logs
-            )
-            assert {x.key.step for _, messages in logs.values() for x in messages} == {5, 6}
             shutil.rmtree(folder / "a/checkpoints/9")  # As if the site had been killed.
-            (folder / "a/checkpoints/7").rename(folder / "aside")
-        return train(program, folder, site)
+        return train(program, folder, site, checkpoint_every=7, on_step=record)
 
     (params, _), _, summary = at_all_sites(run)[0]
     assert_close(params, ccl_jax.consensus(simulate(program).params))
-    assert summary["complete"] and "Received the model" in (folder / "a/site.log").read_text()
-
-
-@slow
-def test_a_site_saves_before_the_memory_of_a_neighbour_is_full(folder, monkeypatch):
-    monkeypatch.setattr(checkpoints, "memory_for_logs", lambda: 6000)
-    at_all_sites(train, classifier("dsgd"), folder, checkpoint_minutes=0)
-    assert (folder / "a/site.log").read_text().count("Saved the checkpoint") >= 3
+    assert summary["complete"] and steps["a"] == list(range(continues_after + 1, STEPS + 1))
+    assert steps["b"] == steps["c"] == [*range(1, 10), *steps["a"]]
+    assert ("Received the model" in (folder / "a/site.log").read_text()) == (name != "dsgd")
 
 
 @pytest.mark.parametrize(
@@ -336,7 +330,7 @@ def test_an_optimizer_skips_the_same_gradients_as_in_a_simulation(name, algorith
 
 
 @slow
-@pytest.mark.parametrize("algorithm", ["diloco", "optax"])
+@pytest.mark.parametrize("algorithm", ["tree-all-reduce", "diloco", "optax"])
 def test_a_site_without_its_directory_has_the_counters_of_the_others(algorithm, folder):
     optimizer = optax.apply_if_finite(optax.MultiSteps(with_schedule(), 3), 5)
     local_steps = 4 if algorithm == "diloco" else 1

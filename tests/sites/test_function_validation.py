@@ -13,7 +13,7 @@ from sklearn import metrics
 import ccl_jax
 from ccl_jax.runs.storage import formats
 from ccl_jax.sites.arrays import _scores
-from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites.driver.step import collectives
 from experiments.benchmark import _text_tasks
 from tests.sites.test_function_control import HELD_OUT, rows_of
 from tests.sites.test_function_scale import with_optimizer
@@ -39,14 +39,14 @@ slow = pytest.mark.slow
 @pytest.fixture
 def sent(monkeypatch):
     """The names of all fields in the validation messages."""
-    fields, gather = set(), Neighbors.all_gather
+    fields, gather = set(), collectives.gather
 
-    def record(neighbors, name, values, *arguments):
+    def record(exchange, name, value, *arguments):
         if name == "validation":
-            fields.update(*values.values())
-        return gather(neighbors, name, values, *arguments)
+            fields.update(value)
+        return gather(exchange, name, value, *arguments)
 
-    monkeypatch.setattr(Neighbors, "all_gather", record)
+    monkeypatch.setattr(collectives, "gather", record)
     return fields
 
 

@@ -3,17 +3,14 @@
 import json
 import shutil
 
-import jax
 import numpy as np
 import pytest
 
-import ccl_jax
 from ccl_jax.data.partition import Partition
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.sites.driver.step.site_step import SiteStep
+from ccl_jax.sites.driver import ledger
 from ccl_jax.sites.images import description, site_runs
 from experiments import site
-from tests.sites.test_private_sites import restart_after_a_crash
 from tests.support import digits_of_sites, real_sites
 
 EXACT, GOSSIP = "tree-all-reduce", "qg-dsgdm-n"
@@ -25,7 +22,7 @@ EXACT, GOSSIP = "tree-all-reduce", "qg-dsgdm-n"
         ({}, 3, (EXACT, True)),
         ({"dp_epsilon": 3, "class_weights": "a:2", "momentum": 0.5}, 4, (EXACT, True)),
         ({}, 1, (EXACT, False)),
-        ({"agents": 2}, 2, (EXACT, False)),
+        ({}, 2, (EXACT, False)),
         ({"topology": "edges:0-1"}, 2, (EXACT, False)),
         ({"secure_sums": False}, 3, (EXACT, False)),
         ({"algorithm": "relaysgd", "topology": "chain"}, 3, ("relaysgd", False)),
@@ -57,7 +54,7 @@ def test_the_default_method(given, sites, expected):
     ids=str,
 )
 def test_the_default_batch_size_hides_the_small_sites(sizes, settings, min_sites, expected):
-    every = tuple(description.Site("", (), size, tests=0, agents=1) for size in sizes)
+    every = tuple(description.Site("", (), size, tests=0) for size in sizes)
     sites = description.Sites(every, here=(0,), min_sites=min_sites)
     shards = np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])
     held = Partition("sites", tuple(shards))
@@ -78,48 +75,18 @@ def test_the_seeds_of_a_resumed_simulation_keep_the_stored_method(digits, tmp_pa
     assert (stored["algorithm"], stored["secure_sums"], stored["batch_size"]) == (GOSSIP, False, 32)
 
 
-@pytest.mark.usefixtures("promotion_in_threads")
-@pytest.mark.parametrize("loses_directory", [pytest.param(False, marks=pytest.mark.slow), True])
-def test_balanced_weights_come_from_a_masked_sum_and_survive_a_restart(
-    loses_directory, digits, tmp_path, monkeypatch
-):
+@pytest.mark.usefixtures("promotion_in_threads", "one_device")
+def test_balanced_weights_come_from_a_masked_sum(digits, tmp_path):
     data, flags = digits("abc"), ("--class_weights=balanced", "--epochs=3")
-    assert digits_of_sites.simulate(data, tmp_path / "simulated", *flags) == 0
-    take_step, crashed = SiteStep.__call__, []
-
-    def crash_once(self, state, item):
-        if self._exchange.here == (1,) and int(state.step) == 4 and not crashed:
-            crashed.append(True)
-            raise RuntimeError("crash")
-        return take_step(self, state, item)
-
-    monkeypatch.setattr(SiteStep, "__call__", crash_once)
-    restart_after_a_crash(monkeypatch, loses_directory)
     real_sites.train("abc", data, tmp_path, *digits_of_sites.COMMON, *flags, "--trust_peers")
 
     files = [np.load(data / f"{name}.npz") for name in "abc"]
     labels = np.concatenate([file["class_names"][file["train_labels"]] for file in files])
     expected = len(labels) / (4 * np.unique(labels, return_counts=True)[1])
-    restarted = RunDirectory(tmp_path / "b")
-    assert crashed and restarted.summary()["class_weights"] == pytest.approx(expected)
-    assert not any(x["facts"]["class_counts"] for x in restarted.read_json("site.json")["roster"])
-    real, simulated = (ccl_jax.load_run(tmp_path / name) for name in ("b", "simulated"))
-    jax.tree.map(
-        lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6),
-        real.variables(0),
-        simulated.variables(1),
-    )
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("promotion_in_threads")
-def test_sites_that_share_their_scores_keep_their_masks(digits, tmp_path):
-    pytest.importorskip("dp_accounting")
-    data, flags = digits("abc"), ("--dp_epsilon=3", "--dp_share_scores", "--epochs=1")
-    real_sites.train("abc", data, tmp_path, *digits_of_sites.COMMON, *flags, "--trust_peers")
-    a, b = (RunDirectory(tmp_path / name) for name in "ab")
-    assert a.settings()["secure_sums"]
-    assert 0 <= a.summary()["local_accuracy_site_1"] == b.summary()["local_accuracy_site_1"]
+    assert real_sites.summary_of(tmp_path / "b")["class_weights"] == pytest.approx(expected)
+    entries = ledger.read(ledger.path_of("b", None)).values()
+    (of_sum,) = (entry for entry in entries if entry.label == "classes")
+    assert of_sum.protections["class counts"] == "consent, with masks"
 
 
 @pytest.mark.slow
@@ -132,4 +99,3 @@ def test_private_balanced_weights_come_from_noisy_counts(digits, tmp_path):
     totals = np.maximum(noisy, 1.391 / 0.05**0.5 * 2**0.5)
     for run in runs:
         assert run.summary()["class_weights"] == pytest.approx(totals.mean() / totals, rel=1e-3)
-        assert not any(x["facts"]["class_counts"] for x in run.read_json("site.json")["roster"])

@@ -146,10 +146,10 @@ def test_the_entry_is_on_the_disk_before_the_first_message(tmp_path, monkeypatch
             seen.setdefault("connecting", ledger.read(path))
         return connect(node)
 
-    def on_sending(link, message):
+    def on_sending(link, *message):
         if link.name == "b":
             seen.setdefault("sending", ledger.read(path))
-        send(link, message)
+        send(link, *message)
 
     monkeypatch.setattr(Node, "__enter__", on_connecting)
     monkeypatch.setattr(Link, "send", on_sending)

@@ -4,24 +4,26 @@ The sites give no consent, so these tests also check that their messages are dec
 """
 
 import shutil
+from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 
-from ccl_jax.privacy import centring
+import ccl_jax
 from ccl_jax.runs.checkpoints import Checkpoints
-from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.sites.driver import ending
-from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
-from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites._transport.link import Link
+from ccl_jax.sites.driver import ledger
+from ccl_jax.sites.driver.step import sums
 from ccl_jax.sites.driver.step.site_step import SiteStep
-from ccl_jax.sites.images import description
-from experiments import compare, predict
+from experiments import predict
 from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import CLASSES, COMMON, GOSSIP
-from tests.support.real_sites import flags_of
+from tests.support.real_sites import flags_of, summary_of
 
 pytest.importorskip("dp_accounting")
+
+pytestmark = pytest.mark.usefixtures("promotion_in_threads", "quick_redial", "one_device")
 
 PRIVATE = (*COMMON, CLASSES, "--dp_epsilon=3", "--dp_sample_rate=1", "--epochs=12")
 # The names of the sites, and their flags.
@@ -39,34 +41,25 @@ def restart_after_a_crash(monkeypatch, loses_directory):
         try:
             run(dict(given), dict(connecting), simulate)
         except RuntimeError:
+            real_sites.forget_calls(Path(connecting["sites"]), connecting["name"])
             if loses_directory:
                 shutil.rmtree(given["workdir"])
+            if loses_directory and "dp_total_epsilon" in connecting:
+                # The site cannot know yet that it rejoins, so it must omit the limit once.
+                with pytest.raises(ValueError, match="would exceed the site's limit"):
+                    run(dict(given), dict(connecting), simulate)
+                del connecting["dp_total_epsilon"]
             run(given, connecting, simulate)
 
     monkeypatch.setattr(real_sites.site, "_run", run_and_restart)
-
-
-@pytest.fixture
-def sent(monkeypatch):
-    """The site, name and content of every message."""
-    messages, send = [], Neighbors.send
-
-    def record(self, name, outgoing, *protection):
-        messages.extend((edge[0], name, value) for edge, (_, value) in outgoing.items())
-        return send(self, name, outgoing, *protection)
-
-    monkeypatch.setattr(Neighbors, "send", record)
-    return messages
 
 
 def test_the_noise_of_real_sites_does_not_follow_from_the_seed(digits, tmp_path):
     data, kernels = digits("ab"), []
     for folder in (tmp_path / "first", tmp_path / "second"):
         real_sites.train("ab", data, folder, *PRIVATE)
-        assert RunDirectory(folder / "a").summary()["privacy"]["epsilon"] <= 3
-        kernels.append(
-            Checkpoints(folder / "a/checkpoints").arrays(12)[".params['Dense_0']['kernel']"]
-        )
+        assert summary_of(folder / "a")["privacy"]["epsilon"] <= 3
+        kernels.append(ccl_jax.load_run(folder / "a").consensus["params"]["Dense_0"]["kernel"])
     # A few of the 384 weights can coincide by chance.
     assert np.isclose(*kernels, rtol=0, atol=1e-7).mean() < 0.05
 
@@ -80,7 +73,7 @@ def test_no_step_reads_the_images_twice(setup, loses_directory, digits, tmp_path
 
     def crash_after_step_five(self, state, item):
         result = take_step(self, state, item)
-        if self._exchange.here == (0,) and item.data[2].any():
+        if self._exchange.site == 0 and item.mask.any():
             steps_with_data.append(int(state.step))
             if steps_with_data == [0, 1, 2, 3, 4, 5]:
                 raise RuntimeError("crash")
@@ -93,108 +86,81 @@ def test_no_step_reads_the_images_twice(setup, loses_directory, digits, tmp_path
     assert steps_with_data[-1] == 11
 
 
-@pytest.mark.parametrize("shares", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_scores_leave_a_site_only_if_the_user_opts_in(shares, digits, tmp_path, sent):
-    data, flags = digits("ab"), [*PRIVATE, GOSSIP, "--epochs=3", "--eval_every=1"]
-    flags += [f"--dp_share_scores={shares}", f"--trust_peers={shares}"]
-    real_sites.train("ab", data, tmp_path, *flags)
-    a, b = (RunDirectory(tmp_path / name).summary() for name in "ab")
-    assert a.keys() == b.keys() and a["consensus_distance"] == b["consensus_distance"] > 0
-    for kind in ("local", "local_balanced", "consensus"):
-        own = a[f"{kind}_accuracy_site_0"]
-        assert own is not None and b[f"{kind}_accuracy_site_0"] == (own if shares else None)
+def test_scores_stay_at_their_site_even_if_it_serves_the_result(digits, tmp_path, monkeypatch):
+    data, sent, send = digits("ab"), {}, Link.send
 
-    reports = [value for site, name, value in sent if (site, name) == (0, "final report")]
-    assert reports and ("[[" in str(reports)) == shares  # A table of scores.
-    assert ("test results" in {name for _, name, _ in sent}) == shares
-    result = ending.read_result(SiteCheckpoints(tmp_path / "a/checkpoints"), 3)
-    assert (result.metrics.keys() == {"consensus_distance"}) != shares
-    assert compare.main(["compare", str(tmp_path / "a"), f"--output={tmp_path / 'a.csv'}"]) == 0
+    def record(link, name, format, value, *others):
+        sent[name] = value
+        send(link, name, format, value, *others)
+
+    monkeypatch.setattr(Link, "send", record)
+    flags = [*PRIVATE, GOSSIP, "--epochs=3"]
+    real_sites.train("ab", data, tmp_path, *flags)
+    a, b = (summary_of(tmp_path / name) for name in "ab")
+    assert a["consensus_distance"] == b["consensus_distance"] > 0
     assert predict.main(["predict", f"--run={tmp_path / 'a'}"]) == 0
 
+    shutil.rmtree(tmp_path / "b")
+    for name in "ab":
+        real_sites.forget_calls(tmp_path / "sites.toml", name)
+    serve = [f"--workdir={tmp_path / 'a'}", "--resume", "--serve"]
+    real_sites.run_in_threads([serve, [*flags, *flags_of("b", data, tmp_path)]])
+    fetched = summary_of(tmp_path / "b")
+    assert fetched["result_from"] == "a" and fetched["privacy"] == a["privacy"]
+    assert fetched["consensus_accuracy"] == b["consensus_accuracy_site_1"]
+    for summary, number in ((a, "0"), (b, "1"), (fetched, "1")):
+        assert {key[-1] for key in summary if "accuracy_site_" in key} == {number}
+    assert sent.keys() == {
+        *("params", "consensus model", "distance to consensus", "final report"),
+        *("result", "result report"),
+    }
+    assert all(type(x) is int for x in jax.tree.leaves(sent["final report"]))
+    assert sent["result report"]["facts"].keys() == {"point", "report", "consensus_distance"}
 
-def test_sharing_scores_needs_consent(digits, tmp_path):
-    data, flags = digits("ab"), [*PRIVATE, "--dp_share_scores"]
-    with pytest.raises(
-        ValueError, match=r"send test scores .* --nodp_share_scores .* --trust_peers"
-    ):
-        real_sites.train("ab", data, tmp_path, *flags)
+
+STATISTICS = {
+    "centring": ["--dp_centring=0.5"],
+    "weights": ["--class_weights=balanced"],
+    "limited": ["--class_weights=balanced", "--dp_total_epsilon=21"],
+}
 
 
-@pytest.mark.slow_except("gossip-0-False", "gossip-0-True", "gossip-5-True", "masked-5-True")
+@pytest.mark.slow_except("gossip-limited-5-True", "masked-centring-0-True")
 @pytest.mark.parametrize("crash_step, loses_directory", [(0, False), (0, True), (5, True)])
-@pytest.mark.parametrize("setup", SETUPS)
-def test_the_feature_mean_is_released_once(
-    setup, crash_step, loses_directory, digits, tmp_path, monkeypatch
+@pytest.mark.parametrize("statistic", STATISTICS)
+@pytest.mark.parametrize("setup", ["gossip", "masked"])
+def test_a_site_rejoins_without_releasing_its_statistics_again(
+    setup, statistic, crash_step, loses_directory, digits, tmp_path, monkeypatch
 ):
     names, flags = SETUPS[setup]
-    take_step, total, crashed, released = SiteStep.__call__, description.total_of_all_sites, [], []
+    take_step, total, crashed, released = SiteStep.__call__, sums.total, [], []
 
     def crash_once(self, state, item):
-        if self._exchange.here == (1,) and int(state.step) == crash_step and not crashed:
+        if self._exchange.site == 1 and int(state.step) == crash_step and not crashed:
             crashed.append(True)
             raise RuntimeError("crash")
         return take_step(self, state, item)
 
-    def record(exchange, name, values, *protection):
-        is_sent = isinstance(exchange, Neighbors)  # A site first rehearses alone.
-        if is_sent and name == "feature mean" and 1 in values and values[1][1].any():
-            released.append(values[1][1].tolist())
-        return total(exchange, name, values, *protection)
+    def record(exchange, name, arrays, protection):
+        if exchange.site == 1 and name == "sum over sites":
+            released.append(arrays)
+        return total(exchange, name, arrays, protection)
 
     monkeypatch.setattr(SiteStep, "__call__", crash_once)
-    monkeypatch.setattr(description, "total_of_all_sites", record)
+    monkeypatch.setattr(sums, "total", record)
     restart_after_a_crash(monkeypatch, loses_directory)
-    data, model = digits(names), digits_of_sites.save_network(tmp_path / "network", seed=1)
-    flags = [*flags, f"--model={model}", "--dp_centring=0.5", "--dp_epsilon=20"]
-    real_sites.train(names, data, tmp_path, *flags)
-    assert crashed and released == [[100]]
-    a, b = (Checkpoints(tmp_path / x / "checkpoints").arrays(12)[".kept['centre']"] for x in "ab")
-    assert a.any()
-    np.testing.assert_array_equal(a, b)
+    flags = [*flags, *STATISTICS[statistic], "--dp_epsilon=20"]
+    if statistic == "centring":
+        flags.append(f"--model={digits_of_sites.save_network(tmp_path / 'network', seed=1)}")
+    real_sites.train(names, digits(names), tmp_path, *flags)
+
+    assert crashed and len(released) == 1
+    (spent,) = ledger.balance(ledger.read(ledger.path_of("b", None))).totals
+    assert spent.runs == 1 and spent.epsilon == pytest.approx(20, rel=0.01)
+    a, b = (summary_of(tmp_path / name) for name in "ab")
+    assert b["complete"] and a["class_weights"] == b["class_weights"]
+    if statistic == "centring":
+        a, b = (Checkpoints(tmp_path / x / "checkpoints").arrays(12) for x in "ab")
+        assert a[".kept['centre']"].any()
+        np.testing.assert_array_equal(a[".kept['centre']"], b[".kept['centre']"])
     assert predict.main(["predict", f"--run={tmp_path / 'b'}"]) == 0
-
-
-def test_every_agent_of_a_site_contributes_to_the_feature_mean(digits, tmp_path, monkeypatch):
-    centre, counted = centring.centre, []
-
-    def record(mechanism, total, images, agents):
-        counted.append((images, agents))
-        return centre(mechanism, total, images, agents)
-
-    monkeypatch.setattr(centring, "centre", record)
-    data, model = digits("ab"), digits_of_sites.save_network(tmp_path / "network", seed=1)
-    flags = [*PRIVATE, f"--model={model}", "--dp_centring=0.5", "--dp_epsilon=20", "--agents=2"]
-    real_sites.train("ab", data, tmp_path, *flags)
-    # Before it connects, each site rehearses with its own 40 or 100 images and sends nothing.
-    assert set(counted) == {(40, 2), (100, 2), (140, 4)} and counted[-1] == (140, 4)
-    a, b = (Checkpoints(tmp_path / x / "checkpoints").arrays(12)[".kept['centre']"] for x in "ab")
-    assert a.any()
-    np.testing.assert_array_equal(a, b)
-
-
-def test_a_site_that_missed_the_end_sees_only_its_own_scores(digits, tmp_path, monkeypatch):
-    data, write_state = digits("ab"), SiteCheckpoints._write_state
-    flags = {
-        name: [*PRIVATE, GOSSIP, "--patience=60", *flags_of(name, data, tmp_path)] for name in "ab"
-    }
-
-    def fail_at_b(self, place, arrays):
-        if self.path.parent.name == "b" and arrays[".step"] == 12:
-            raise OSError(28, "No space left on device")
-        write_state(self, place, arrays)
-
-    real_sites.write_site_file(tmp_path, "ab")
-    with monkeypatch.context() as patch, pytest.raises(OSError, match="No space left"):
-        patch.setattr(SiteCheckpoints, "_write_state", fail_at_b)
-        patch.setattr("ccl_jax.sites.driver.ending.Ending.stay.__defaults__", (True,))
-        patch.setattr("ccl_jax.sites.driver.ending._FAREWELL_SECONDS", 0.2)
-        real_sites.run_in_threads(list(flags.values()))
-    real_sites.run_in_threads([[f"--workdir={tmp_path / 'a'}", "--resume", "--serve"], flags["b"]])
-
-    served, fetched = (RunDirectory(tmp_path / name).summary() for name in "ab")
-    assert fetched["result_from"] == "a" and fetched["privacy"] == served["privacy"]
-    assert fetched["consensus_accuracy"] == fetched["consensus_accuracy_site_1"] > 0
-    for kind in ("local", "consensus"):
-        assert fetched[f"{kind}_accuracy_site_0"] is None
-        assert served[f"{kind}_accuracy_site_1"] is None

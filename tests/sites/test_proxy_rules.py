@@ -8,7 +8,7 @@ import time
 import pytest
 
 from ccl_jax.sites._transport import diagnosis, node, proxy
-from tests.sites.test_connections import Sites, wait_until
+from tests.sites.test_connections import Sites, is_connected, wait_until
 from tests.support import array_sites
 from tests.support.array_sites import Crash, at_all_sites
 
@@ -63,16 +63,16 @@ def test_the_check_and_the_connection_take_the_same_route(
         with contextlib.nullcontext() if is_direct else pytest.raises(ValueError, match="403"):
             diagnosis.check_proxy(first)
         with sites.node(1), first:
-            wait_until(first.process.connections if is_direct else lambda: len(targets) > 2)
+            wait_until(lambda: is_connected(first) if is_direct else len(targets) > 2)
     assert set(targets) == (set() if is_direct else {address})
 
 
 def test_a_login_that_is_rejected_during_a_run_is_not_repeated():
     with refusing_proxy(407) as (url, targets), Sites().node(0, proxy=proxy.parse(url)) as site:
-        wait_until(lambda: site.process.failure)
+        wait_until(lambda: site.login_error)
         time.sleep(10 * node._REDIAL_SECONDS)
-        assert "rejects the user name and password" in str(site.process.failure)
-        assert diagnosis.explain(site, 1) == str(site.process.failure)
+        assert "rejects the user name and password" in str(site.login_error)
+        assert diagnosis.explain(site, 1) == str(site.login_error)
     assert len(targets) == 1
 
 

@@ -3,17 +3,22 @@
 import re
 from pathlib import Path
 
+import jax
+import numpy as np
 import pytest
 
+import ccl_jax
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.session import Session
-from ccl_jax.sites.driver.neighbors import Neighbors
-from experiments import compare, predict
+from experiments import predict
 from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import COMMON, GOSSIP, MANY_STEPS, assert_same_run, simulate
 from tests.support.main_methods import MAIN_METHODS
 from tests.support.real_sites import Processes, summary_of, trusting_flags_of
+
+pytestmark = pytest.mark.usefixtures("promotion_in_threads", "quick_redial", "one_device")
 
 CCL = ("--lambda_m=0.1", "--lambda_d=0.1")
 COMPRESSED = ("--algorithm=choco-sgd", "--compression=top-k:0.3", "--gossip_rate=0.3")
@@ -25,7 +30,7 @@ RUNS = {
     "relaysgd": ("--algorithm=relaysgd", "--topology=chain", *CCL),
     "compressed": COMPRESSED,
     "fine-tuned": FINE_TUNED,
-    "two agents and a merge": (*FINE_TUNED, "--agents=2", "--final_merge"),
+    "merge": (*FINE_TUNED, "--final_merge"),
     "all-reduce": ("--algorithm=all-reduce", "--class_weights=balanced"),
     "tree-all-reduce": ("--algorithm=tree-all-reduce", "--hparam=optimizer=muon", "--lr=0.02"),
     "soap and int2": ("--preset=recommended", "--compression=int2", "--model=digits-cnn"),
@@ -43,6 +48,9 @@ RUNS = {
         "--lr=0.02",
     ),
 }
+# With these, even a simulation ends with other parameters if the last bit of its rate changes.
+# test_site_step.py compares their single steps.
+MAGNIFY_ROUNDING = ("recommended", "soap and int2", "diloco and int4", "soap and int8")
 
 
 def with_network(flags, folder):
@@ -58,11 +66,21 @@ def with_network(flags, folder):
 )
 def test_real_sites_equal_the_simulation(names, run, digits, tmp_path):
     data = digits(names)
-    flags = [*with_network(RUNS[run], tmp_path), "--epochs=2", "--eval_every=1"]
+    flags = [*with_network(RUNS[run], tmp_path), "--epochs=2"]
     assert simulate(data, tmp_path / "simulated", *flags) == 0
     real_sites.train(names, data, tmp_path, *COMMON, *flags, "--trust_peers")
-    assert_same_run(tmp_path / "simulated", tmp_path, names)
     assert all(summary_of(tmp_path / name)["complete"] for name in names)
+    if run not in MAGNIFY_ROUNDING:
+        assert_same_run(tmp_path / "simulated", tmp_path, names)
+        return
+    first, *others = (ccl_jax.load_run(tmp_path / name).consensus for name in names)
+    for other in others:
+        jax.tree.map(np.testing.assert_array_equal, other, first)
+    keys = [f"consensus_accuracy_site_{site}" for site in range(len(names))]
+    found = np.mean([summary_of(tmp_path / x)[key] for x, key in zip(names, keys, strict=True)])
+    assert found == pytest.approx(
+        summary_of(tmp_path / "simulated")["consensus_accuracy"], abs=0.05
+    )
 
 
 def test_each_site_decides_whether_it_personalizes(digits, tmp_path):
@@ -93,77 +111,67 @@ def test_a_finished_run_is_extended_from_its_directories_alone(digits, tmp_path,
     )
     flags += ["--epochs=2", f"--sites={tmp_path / 'sites.toml'}"]
     assert simulate(data, tmp_path / "simulated", *flags) == 0
-    assert summary_of(tmp_path / "a")["topology"].startswith("edges")
+    assert ccl_jax.load_run(tmp_path / "a").config.topology.startswith("edges")
     assert_same_run(tmp_path / "simulated", tmp_path, "abc")
     assert predict.main(["predict", f"--run={tmp_path / 'b'}"]) == 0
 
 
 def test_everything_that_a_site_sends_is_in_the_docs(digits, tmp_path, monkeypatch):
-    """Records the frames as they are handed to gRPC, with the settings that send the most."""
-    sent, names = [], {}
-    outgoing, send = Session.outgoing, Neighbors.send
+    """Records the rows and the messages, with the settings that send the most."""
+    rows, messages = [], {}
+    outgoing, send = Session.outgoing, Link.send
 
-    def record_frames(self):
+    def record_rows(self):
         for frame in outgoing(self):
-            sent.append(frames.decode(frame))
+            kind, _, body = frames.decode(frame)
+            if kind == frames.Kind.ROW:
+                rows.append(frames.decode_json(bytes(body)))
             yield frame
 
-    def record_names(self, name, *arguments):
-        names[frames.Label.of(name, "").name] = name
-        return send(self, name, *arguments)
+    def record_message(self, name, format, value, *others):
+        messages[name] = value
+        send(self, name, format, value, *others)
 
-    monkeypatch.setattr(Session, "outgoing", record_frames)
-    monkeypatch.setattr(Neighbors, "send", record_names)
+    monkeypatch.setattr(Session, "outgoing", record_rows)
+    monkeypatch.setattr(Link, "send", record_message)
     flags = [*COMMON, *with_network(FINE_TUNED, tmp_path), "--epochs=1", "--final_merge"]
     real_sites.train("ab", digits("ab"), tmp_path, *flags, "--trust_peers")
 
-    found = {names[x.label.name] if isinstance(x, frames.Chunk) else x.kind.name for x in sent}
     page = (Path(__file__).parents[2] / "docs/site_reference.md").read_text()
     section = page.partition("## What a site sends")[2].partition("\n## ")[0]
     first_cells = " ".join(re.findall(r"^\|([^|]*)\|", section, re.MULTILINE))
     only_otherwise = {
-        *("REFUSE", "BYE", "CREDIT", "STOP", "FAILED", "NOTED", "SUM", "sum over sites"),
-        *("batch statistics", "mean of all agents", "derived values", "copies of params"),
-        *("gradients", "outer gradients", "checksum", "state", "public keys"),
-        *("rejoin", "regroup", "result model", "result report", "result steps"),
-        *("validation", "best validation", "best model", "first and last loss"),
-        *("feature mean", "noisy class counts", "distance to consensus", "updated model"),
+        *("speeds", "batch statistics", "mean of all agents", "derived values", "copies of params"),
+        *("gradients", "outer gradients", "checksum", "state", "updated model"),
+        *("public keys", "masked NAME", "result", "result report"),
+        *("validation", "best validation", "best model"),
     }
-    only_otherwise |= set(re.findall(r"`(masked [^`]+)`", first_cells))
-    found.add("ALIVE")  # A fast run can end before the first one.
-    assert found == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
-    rosters = [x.fields["agreed"] for x in sent if getattr(x, "kind", None) == frames.Kind.ROSTER]
-    entry = max(rosters, key=len)[0]
-    assert entry.keys() == {
-        "facts",
-        "old_checkpoints",
-        "salt",
-        "keyed_digest",
-        "certificate",
-        "format",
-        "workdir",
-        "validation",
+    assert messages.keys() == set(re.findall(r"`([^`]+)`", first_cells)) - only_otherwise
+    assert set(messages["final report"].values()) == {0}
+
+    assert {name for row in rows for name in row} <= {
+        *("site", "name", "settings", "entry", "roster", "call", "mark", "run", "ended", "links"),
+        *("token", "offer", "view", "has_met", "saved", "save_at", "times", "results"),
     }
-    assert entry["facts"] == {
-        "classes": ["digit 0", "digit 1", "digit 2"],
-        "images": 40,
-        "tests": 10,
-        "agents": 1,
-        "class_counts": [],
+    entries = [row["entry"] for row in rows if row.get("entry")]
+    assert {frozenset(entry) for entry in entries} == {
+        frozenset(
+            ("facts", "salt", "keyed_digest", "certificate", "format", "workdir", "validation")
+        )
     }
-    # Paths are not sent, and neither are training losses or gradient norms.
-    texts = [str(x.fields) for x in sent if isinstance(x, frames.Control)]
-    assert not [text for text in texts if str(tmp_path.parent) in text]
-    digest = RunDirectory(tmp_path / "a").read_json("site.json")["data_digest"]
-    assert not [text for text in texts if digest in text]
-    (report, *_) = [x for x in sent if names.get(getattr(x, "label", [0])[0]) == "final report"]
-    (content,) = frames.decode_json(bytes(report.data)).values()
-    assert len(content.pop("consensus")) == 64
-    assert content == {"absences": {"missed": {}, "skipped": [], "restorations": 0}, "scores": {}}
+    of_a = {"classes": ["digit 0", "digit 1", "digit 2"], "images": 40, "tests": 10}
+    of_b = {"classes": ["digit 1", "digit 2", "digit 3"], "images": 100, "tests": 10}
+    known = [{}, {"value": of_a}, {"value": of_b}, {"examples": 40}, {"examples": 100}]
+    assert all(entry["facts"] in known for entry in entries)
+    # Neither paths nor plain checksums of the images are sent.
+    directory = RunDirectory(tmp_path / "a")
+    assert str(tmp_path.parent) not in str(rows)
+    assert directory.read_json("site.json")["data_digest"] not in str(rows)
+    assert directory.read_json("site_task.json")["examples"] not in str(rows)
 
 
 @pytest.mark.slow
-def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, capsys):
+def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path):
     data = digits("abcd")
     real_sites.write_site_file(tmp_path, "abcd")
     with Processes(tmp_path) as sites:
@@ -175,14 +183,12 @@ def test_a_site_that_never_returns_is_reported_by_the_others(digits, tmp_path, c
         del sites.running["a"]
         sites.wait()
     assert "INCOMPLETE RUN" in sites.log("b") and "Traceback" not in sites.log("b")
-    summaries = [summary_of(tmp_path / name) for name in "bcd"]
-    for summary in summaries:
-        assert summary["sites_without_result"] == ["site 0 (a)"] and not summary["complete"]
-        assert summary["absent_sites"]["site 0 (a)"][0][1] == 400
-        assert "local_accuracy_site_0" not in summary and summary["consensus_distance"] < 1e-6
-        assert summary["consensus_loss"] == summaries[0]["consensus_loss"]
-    assert compare.main(["compare", str(tmp_path / "b"), f"--output={tmp_path / 'b.csv'}"]) == 0
-    assert "sites absent" in capsys.readouterr().out
+    models = [ccl_jax.load_run(tmp_path / name).consensus for name in "bcd"]
+    for name, model in zip("bcd", models, strict=True):
+        summary = summary_of(tmp_path / name)
+        assert summary["sites_without_result"] == ["a"] and not summary["complete"]
+        assert summary["absent_sites"]["a"][0][1] == 400
+        jax.tree.map(np.testing.assert_array_equal, model, models[0])
 
 
 @pytest.mark.slow
@@ -211,6 +217,10 @@ def test_restarts_lose_nothing(flags, digits, tmp_path):
                 sites.kill(name)
             start(names)
         sites.wait()
-    assert simulate(data, tmp_path / "simulated", *[x for x in flags if "patience" not in x]) == 0
-    assert_same_run(tmp_path / "simulated", tmp_path, "abc")
+
+        for name in "abc":
+            own = [*trusting_flags_of(name, data, tmp_path), f"--workdir={tmp_path}/calm/{name}"]
+            sites.start(name, [*COMMON, *flags, *own])
+        sites.wait()
+    digits_of_sites.assert_identical_runs(tmp_path / "calm", tmp_path, "abc")
     assert all(summary_of(tmp_path / name)["complete"] for name in "abc")

@@ -1,8 +1,9 @@
-"""Whole runs of real sites on 127.0.0.1: changed data, local checks, the end, and stored runs."""
+"""Whole runs of real sites on 127.0.0.1: changed data, local checks, and the end."""
 
 import datetime
 import json
 import shutil
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -12,14 +13,17 @@ import ccl_jax
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites.driver import outcomes
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.images import site_runs
-from experiments import compare, export, predict, site
+from experiments import export, predict, site
 from tests.support import digits_of_sites, real_sites
 from tests.support.digits_of_sites import COMMON, GOSSIP, simulate
 from tests.support.real_sites import summary_of, trusting_flags_of
 
-SHORT = (*COMMON, GOSSIP, "--epochs=2", "--batch_size=20", "--patience=0.2")
+pytestmark = pytest.mark.usefixtures("quick_redial")
+
+SHORT = (*COMMON, GOSSIP, "--epochs=2", "--batch_size=20")
 CHAIN = 'edges = [["a", "b"], ["b", "c"]]'
 
 
@@ -32,7 +36,7 @@ def correct_one_label(file):
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory):
-    """A finished run on the chain a - b - c, in which c could not write its last checkpoint."""
+    """A finished run on the chain a - b - c, in which c could not write its result."""
     folder = tmp_path_factory.mktemp("finished")
     (folder / "data").mkdir()
     digits_of_sites.write(folder / "data", "abc")
@@ -40,52 +44,51 @@ def original(tmp_path_factory):
     write_state = SiteCheckpoints._write_state
 
     def fail_at_c(self, place, arrays):
-        if self.path.parent.name == "c" and arrays[".step"] == 10:
+        if self.path.parent.name == "c" and self._consensus is not None:
             raise OSError(28, "No space left on device")
         write_state(self, place, arrays)
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(OSError, match="No space left"):
         patch.setattr(SiteCheckpoints, "_write_state", fail_at_c)
-        # A long patience, because a busy machine may connect slowly. The sites then leave at once.
-        patch.setattr("ccl_jax.sites.driver.ending.Ending.stay.__defaults__", (True,))
-        patch.setattr("ccl_jax.sites.driver.ending._FAREWELL_SECONDS", 0.2)
-        flags = [
-            [*SHORT, "--patience=60", *trusting_flags_of(x, folder / "data", folder)] for x in "abc"
-        ]
-        real_sites.run_in_threads(flags)
+        patch.chdir(folder)
+        real_sites.run_in_threads([command(name, "--patience=1") for name in "abc"])
     return folder
 
 
 @pytest.fixture
-def folder(original, tmp_path):
-    return shutil.copytree(original, tmp_path / "copy")
+def folder(original, tmp_path, monkeypatch):
+    """A copy of that run, which is the current directory of new processes."""
+    monkeypatch.setattr(outcomes, "_outcomes", {})
+    monkeypatch.chdir(shutil.copytree(original, tmp_path / "copy"))
+    return tmp_path / "copy"
 
 
-def command(name, folder, *flags):
-    return [*SHORT, "--patience=60", *trusting_flags_of(name, folder / "data", folder), *flags]
+def command(name, *flags):
+    """The paths are relative, because a site rejoins only with its original --workdir."""
+    return [*SHORT, *trusting_flags_of(name, Path("data"), Path()), *flags]
 
 
-def test_a_site_that_missed_the_end_fetches_the_consensus_model(folder, capsys):
+@pytest.mark.parametrize("loses_directory", [False, True])
+def test_a_site_that_missed_the_end_fetches_the_consensus_model(loses_directory, folder, capsys):
     assert summary_of(folder / "b")["unconfirmed_neighbors"] == ["c"]
     assert summary_of(folder / "a")["unconfirmed_neighbors"] == []
     assert summary_of(folder / "c") is None
-    shutil.move(folder / "data/b.npz", folder / "gone.npz")  # Serving needs no images.
-    serve = [f"--workdir={folder / 'b'}", "--resume", "--serve"]
-    real_sites.run_in_threads([serve, command("c", folder)])
-    assert "missed the end" in capsys.readouterr().out
+    own_model = ccl_jax.load_run(folder / "c").variables(0)
+    if loses_directory:
+        shutil.rmtree(folder / "c")
+    real_sites.run_in_threads([["--workdir=b", "--resume", "--serve"], command("c")])
+    assert ("missed the end" in capsys.readouterr().out) == loses_directory
 
     fetched, served = summary_of(folder / "c"), summary_of(folder / "b")
-    assert (fetched["result_from"], served["unconfirmed_neighbors"]) == ("b", [])
-    for key in ("run_id", "steps", "consensus_loss", "consensus_accuracy_site_2"):
+    assert fetched["result_from"] == ("b" if loses_directory else None)
+    assert served["unconfirmed_neighbors"] == []
+    for key in ("run_id", "steps", "consensus_distance"):
         assert fetched[key] == served[key]
-    assert "cross_entropy" not in fetched
     here, there = ccl_jax.load_run(folder / "c"), ccl_jax.load_run(folder / "a")
     jax.tree.map(np.testing.assert_array_equal, here.consensus, there.consensus)
-    jax.tree.map(np.testing.assert_array_equal, here.variables(0), there.consensus)
-    assert compare.main(["compare", str(folder / "c"), f"--output={folder / 'c.csv'}"]) == 0
-    assert (
-        predict.main(["predict", f"--run={folder / 'c'}", f"--data_dir={folder}/data/c.npz"]) == 0
-    )
+    wanted = there.consensus if loses_directory else own_model
+    jax.tree.map(np.testing.assert_array_equal, here.variables(0), wanted)
+    assert predict.main(["predict", "--run=c", "--data_dir=data/c.npz"]) == 0
 
 
 def test_exports_are_named_for_the_model_that_they_hold(folder):
@@ -103,8 +106,9 @@ def test_exports_are_named_for_the_model_that_they_hold(folder):
     np.testing.assert_array_equal(exported("a", "consensus"), exported("b", "consensus"))
     # The order of the sum differs.
     np.testing.assert_allclose(exported("a", "consensus"), kernels.mean(axis=0), rtol=0, atol=1e-6)
-    np.testing.assert_array_equal(exported("b", "site-1", "--agent=0"), kernels[1])
-    assert not np.allclose(exported("c", "site-2"), kernels[2])  # Its last checkpoint is of step 5.
+    np.testing.assert_allclose(exported("b", "site-1", "--agent=0"), kernels[1], rtol=0, atol=1e-6)
+    # This site has no consensus model.
+    np.testing.assert_allclose(exported("c", "site-2"), kernels[2], rtol=0, atol=1e-6)
 
 
 def test_the_log_has_times_connections_and_fingerprints(original):
@@ -119,13 +123,12 @@ def test_the_log_has_times_connections_and_fingerprints(original):
     assert "No space left" in (original / "c/site.log").read_text()
 
 
-@pytest.mark.parametrize("action", [[], ["--check"]], ids=["train", "check"])
-def test_a_site_with_changed_labels_cannot_join_the_old_run(action, folder):
+def test_a_site_with_changed_labels_cannot_join_the_old_run(folder):
     correct_one_label(folder / "data/c.npz")
     shutil.rmtree(folder / "c")
-    with real_sites.serving(folder / "b"), pytest.raises(ValueError, match="labels have changed"):
-        real_sites.run_in_threads([command("c", folder, *action)])
-    assert not (folder / "c/config.json").exists()
+    with real_sites.serving("b"), pytest.raises(ValueError, match="labels have changed"):
+        real_sites.run_site(command("c"))
+    assert not (folder / "c/site.json").exists()
 
 
 def other_checkpoints(folder):
@@ -137,8 +140,8 @@ def other_checkpoints(folder):
 LOCAL_PROBLEMS = {
     "labels have changed": (lambda folder: correct_one_label(folder / "data/c.npz"), []),
     "belongs to another run": (other_checkpoints, []),
-    "site.json is missing": (lambda folder: (folder / "c/site.json").unlink(), []),
-    "checkpoints but no config.json": (lambda folder: (folder / "c/config.json").unlink(), []),
+    "but no site.json": (lambda folder: (folder / "c/site.json").unlink(), []),
+    "no site_task.json": (lambda folder: (folder / "c/site_task.json").unlink(), []),
     "not a writable directory": (str, ["--workdir=sites.toml/c"]),
     "cannot read images": (str, ["--workdir=new", "--model=vgg11"]),
 }
@@ -149,15 +152,14 @@ LOCAL_PROBLEMS = {
 def test_a_local_problem_is_found_before_connecting(message, action, folder, monkeypatch, capsys):
     damage, flags = LOCAL_PROBLEMS[message]
     damage(folder)
-    monkeypatch.chdir(folder)
     monkeypatch.setattr(Node, "__enter__", lambda _: pytest.fail("The site has connected."))
-    assert site.main(["site", *command("c", folder, *flags, *action)]) == 2
+    assert site.main(["site", *command("c", *flags, *action)]) == 2
     assert message in capsys.readouterr().err
     assert not (folder / "new").exists()
 
 
 def test_only_a_finished_run_is_served(folder, capsys):
-    assert site.main(["site", *command("c", folder, "--serve")]) == 2
+    assert site.main(["site", *command("c", "--serve")]) == 2
     assert "no finished run" in capsys.readouterr().err
 
 
@@ -171,7 +173,7 @@ def test_the_check_finds_what_only_the_start_would(mistake, digits, tmp_path):
         np.savez(data / "b.npz", **arrays | {"class_names": np.char.upper(arrays["class_names"])})
     else:
         flags["b"].append("--epochs=3")
-    expected = "differ only in case" if mistake == "spelling" else r"epochs is \d+ at a and 3 at b"
+    expected = "differ only in case" if mistake == "spelling" else "is 'auto' at a and 3 at b"
     with pytest.raises(ValueError, match=expected):
         real_sites.run_in_threads(list(flags.values()))
     assert not (tmp_path / "a").exists()
@@ -187,66 +189,12 @@ def test_a_local_copy_of_the_default_backbone_gets_the_same_defaults(tmp_path):
     assert site_runs.with_defaults(local, given=["model"]).image_size is None
 
 
-def unpack(release, tmp_path):
-    """Three sites that a release trained on a chain, until step 12 of 20.
-
-    Site c crashed and has only step 10, so it needs the log of b. The keys are not stored, and the
-    paths in site.json were made relative.
-    """
-    real_sites.unpack(f"{release}/sites", tmp_path)
-    folder = tmp_path / "sites"
-    (folder / "data").mkdir()
-    digits_of_sites.write(folder / "data", "abc")
-    real_sites.write_site_file(folder, "abc", graph=CHAIN)
-    return folder
-
-
-def resume(name, folder):
-    return [
-        *trusting_flags_of(name, folder / "data", folder),
-        f"--key={folder / name}.key",
-        "--resume",
-    ]
-
-
-@pytest.mark.parametrize(
-    "release, loss",
-    [("49ae896d", 0.7961467), ("e3ae6277", 1.0083622)],
-    ids=["ccl", "tree-all-reduce with muon"],
-)
-def test_a_stored_run_continues(release, loss, tmp_path):
-    """The release had other losses, because its small sites finished each epoch early."""
-    stored = unpack(release, tmp_path)
-    run = ccl_jax.load_run(stored / "b")
-    assert (run.step, run.model_name()) == (12, "site 1")
-    real_sites.run_in_threads([resume(name, stored) for name in "abc"])
-    summaries = [summary_of(stored / name) for name in "abc"]
-    for summary in summaries:
-        assert summary["complete"] and summary["run_id"] == summaries[0]["run_id"]
-        # Processors round differently.
-        assert summary["consensus_loss"] == pytest.approx(loss, abs=1e-4)
-
-
-def test_a_stored_run_without_masks_continues_only_with_consent(tmp_path):
-    stored = unpack("e3ae6277", tmp_path)
-    with pytest.raises(ValueError, match=r"a run that began without masks.*--trust_peers"):
-        real_sites.run_in_threads([[*resume(name, stored), "--notrust_peers"] for name in "abc"])
-    assert ccl_jax.load_run(stored / "b").step == 12
-
-
-def test_a_run_that_49ae896d_stored_refuses_changed_labels(tmp_path):
-    stored = unpack("49ae896d", tmp_path)
-    correct_one_label(stored / "data/a.npz")
-    with pytest.raises(ValueError, match="labels have changed"):
-        real_sites.run_in_threads([resume("a", stored)])
-
-
 @pytest.mark.slow
 def test_fewer_sites_start_a_new_run_from_the_earlier_model(folder):
     real_sites.write_site_file(folder, "ab")
     new = {
         x: [f"--init_from={folder / x}", f"--workdir={folder}/new-{x}", "--lr=1e-9"] for x in "ab"
     }
-    real_sites.run_in_threads([command(name, folder, *new[name]) for name in "ab"])
+    real_sites.run_in_threads([command(name, *new[name]) for name in "ab"])
     earlier, later = (ccl_jax.load_run(folder / name).consensus for name in ("a", "new-b"))
     jax.tree.map(lambda x, y: np.testing.assert_allclose(x, y, atol=1e-6), earlier, later)

@@ -7,21 +7,21 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver.step import secure_sums
-from ccl_jax.sites.driver.step.exchange import InMemory
-from ccl_jax.sites.driver.step.sums import Sums
+from tests.sites.test_sums import sum_rows
+from tests.support.site_queues import Sites
 
 
 def single_sum(values):
-    exchange = InMemory(nx.star_graph(len(values) - 1), is_secure=True)
-    return secure_sums.total_of_all_sites(exchange, "x", {k: [x] for k, x in enumerate(values)})[0]
+    sites = Sites(nx.star_graph(len(values) - 1), is_secure=True)
+    return sites.run(lambda x: secure_sums.total(x, "x", [values[x.site]], Protection.NONE))[0][0]
 
 
 def sums_of_step(*arrays, gradients=1):
     """Sums arrays `[sites, ...]`."""
-    graph = nx.star_graph(len(arrays[0]) - 1)
-    by_site = {k: [x[k : k + 1] for x in arrays] for k in graph}
-    return Sums(InMemory(graph, is_secure=True)).sum("x", by_site, gradients=gradients)[0]
+    sites = Sites(nx.star_graph(len(arrays[0]) - 1), is_secure=True)
+    return sum_rows(sites, arrays, gradients=gradients)[0]
 
 
 def sum_of_step(values):
@@ -42,7 +42,8 @@ def attempts(monkeypatch):
     sizes, compute = [], secure_sums.SecureSums._sum
 
     def record(self, name, summands, attached):
-        sizes.append(sum(x.values.size for x in summands[0][:-attached]))
+        if self._exchange.site == 0:
+            sizes.append(sum(x.values.size for x in summands[:-attached]))
         return compute(self, name, summands, attached)
 
     monkeypatch.setattr(secure_sums.SecureSums, "_sum", record)

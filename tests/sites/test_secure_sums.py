@@ -15,16 +15,15 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from scipy import stats
 
 import ccl_jax
+from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites._transport.session import Session
 from ccl_jax.sites.driver import key_agreement
-from ccl_jax.sites.driver.neighbors import Neighbors
+from ccl_jax.sites.driver.meeting import Group
 from ccl_jax.sites.driver.step import secure_sums
-from ccl_jax.sites.driver.step.exchange import InMemory
-from ccl_jax.sites.driver.step.sums import Sums
-from tests.sites.test_real_sites import with_network
-from tests.sites.test_sums import GRAPHS, Clocked
+from tests.sites.test_sums import GRAPHS, sum_rows
 from tests.support import digits_of_sites, real_sites
 from tests.support.array_sites import assert_close
+from tests.support.site_queues import Sites
 
 pytestmark = pytest.mark.usefixtures("quick_redial")
 
@@ -33,8 +32,10 @@ SIZES, FEATURES, BATCH_SIZE, STEPS = {"a": 320, "b": 320, "c": 10}, 40, 32, 10
 
 
 def secure_total(*values_by_site):
-    exchange = InMemory(nx.path_graph(len(values_by_site)), is_secure=True)
-    return secure_sums.total_of_all_sites(exchange, "x", dict(enumerate(values_by_site)))
+    sites = Sites(nx.path_graph(len(values_by_site)), is_secure=True)
+    return sites.run(lambda x: secure_sums.total(x, "x", values_by_site[x.site], Protection.NONE))[
+        0
+    ]
 
 
 def test_integers_zeros_cancelling_values_and_mixed_magnitudes():
@@ -59,9 +60,14 @@ def test_a_total_beyond_its_type_is_infinite():
 
 def test_an_overflow_does_not_reveal_the_sum_of_the_other_sites(monkeypatch):
     attempts, compute = [], secure_sums.SecureSums._sum
-    monkeypatch.setattr(
-        secure_sums.SecureSums, "_sum", lambda *x: attempts.append(compute(*x)) or attempts[-1]
-    )
+
+    def record(self, *arguments):
+        totals = compute(self, *arguments)
+        if self._exchange.site == 0:
+            attempts.append(totals)
+        return totals
+
+    monkeypatch.setattr(secure_sums.SecureSums, "_sum", record)
     ones = np.ones(1000, np.float32)
     (total,) = secure_total([1e9 * ones], [ones], [ones])
     assert len(attempts) == 2 and (total == np.float32(1e9 + 2)).all()
@@ -71,14 +77,15 @@ def test_an_overflow_does_not_reveal_the_sum_of_the_other_sites(monkeypatch):
 @pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS)
 def test_a_step_takes_the_same_rounds_and_half_as_many_bytes_again(graph):
     random = np.random.default_rng(0)
-    values = {k: [random.standard_normal((1, 50_000), np.float32), np.float32([8])] for k in graph}
-    plain, secure = Clocked(graph), Clocked(graph)
-    secure.is_secure = True
-    expected, found = (Sums(x).sum("g", values, gradients=1)[0] for x in (plain, secure))
+    count = len(graph)
+    values = [random.standard_normal((count, 50_000), np.float32), np.full(count, 8, np.float32)]
+    plain, secure = Sites(graph), Sites(graph, is_secure=True)
+    expected, found = (sum_rows(sites, values, gradients=1)[0] for sites in (plain, secure))
     np.testing.assert_allclose(found[0], expected[0], atol=1e-5)
-    assert secure.clocks == plain.clocks
-    assert secure.bytes_by_site.total() == pytest.approx(1.5 * plain.bytes_by_site.total(), 1e-3)
-    assert all(secure.bytes_by_site[k] < 2.01 * plain.bytes_by_site[k] for k in graph)
+    assert all(secure.exchanges[k].clock == plain.exchanges[k].clock for k in graph)
+    usual, masked = plain.bytes_by("sender"), secure.bytes_by("sender")
+    assert masked.total() == pytest.approx(1.5 * usual.total(), 1e-3)
+    assert all(masked[k] < 2.01 * usual[k] for k in graph)
 
 
 def records_of(name):
@@ -133,11 +140,11 @@ def train(folder, step, validates=False, trust_peers=True, **options):
 @pytest.fixture
 def received(monkeypatch):
     """The name and the content of every message that arrives, by its receiver."""
-    messages, receive = collections.defaultdict(list), Neighbors._receive
+    messages, receive = collections.defaultdict(list), Group.receive
 
-    def copy(self, neighbor, key, name, format):
-        value = receive(self, neighbor, key, name, format)
-        messages[self.here[0]].append(
+    def copy(self, neighbor, name, format):
+        value = receive(self, neighbor, name, format)
+        messages[self.site].append(
             (name, jax.tree.map(np.copy, value) if is_arrays(value) else value)
         )
         return value
@@ -145,7 +152,7 @@ def received(monkeypatch):
     def is_arrays(value):
         return isinstance(value, list) and all(isinstance(x, np.ndarray) for x in value)
 
-    monkeypatch.setattr(Neighbors, "_receive", copy)
+    monkeypatch.setattr(Group, "receive", copy)
     return messages
 
 
@@ -167,7 +174,7 @@ def test_by_default_a_site_receives_uniform_words_and_the_totals(received, tmp_p
     others = [message for message in messages if "masked" not in message[0]]
     assert not arrays_in(others)
     assert {name for name, _ in others} <= {
-        *("regroup", "public keys", "validation", "best validation", "best model"),
+        *("public keys", "validation", "best validation", "best model"),
         *("checksum", "state", "final report"),
     }
     reports = [x for name, value in others if name == "validation" for x in value.values()]
@@ -278,17 +285,19 @@ def test_a_key_that_a_forwarding_site_has_replaced_is_refused(tmp_path, monkeypa
 
 
 def test_image_sites_mask_the_initial_classifier_and_keep_their_scores(received, digits, tmp_path):
-    flags = with_network(["--train=last:1", "--model=hub:NETWORK"], tmp_path)
+    model = digits_of_sites.save_network(tmp_path / "network", seed=1)
+    flags = ["--train=last:1", f"--model={model}"]
     flags += ["--algorithm=tree-all-reduce", "--epochs=1", "--batch_size=34"]
     data = digits("abc")
     assert digits_of_sites.simulate(data, tmp_path / "simulated", *flags, "--nosecure_sums") == 0
     real_sites.train("abc", data, tmp_path, *digits_of_sites.COMMON, *flags, "--trust_peers")
     real, simulated = (ccl_jax.load_run(tmp_path / name) for name in ("b", "simulated"))
     assert_close(real.variables(0), simulated.variables(1), atol=1e-4)
-    names = {name for of_site in received.values() for name, _ in of_site}
-    assert "masked initial classifier" in names
-    assert not names & {"initial classifier", "gradients", "test results"}
-    assert real_sites.summary_of(tmp_path / "b")["local_accuracy_site_0"] is None
+    messages = [message for of_site in received.values() for message in of_site]
+    names = {name for name, _ in messages}
+    assert "masked sum over sites" in names and "gradients" not in names
+    assert not arrays_in(message for message in messages if "masked" not in message[0])
+    assert real_sites.summary_of(tmp_path / "b").get("local_accuracy_site_0") is None
 
 
 @pytest.mark.parametrize(

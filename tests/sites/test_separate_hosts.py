@@ -22,7 +22,7 @@ from ccl_jax.data import datasets, partition
 from ccl_jax.runs.storage.directory import RunDirectory
 from experiments.benchmark import separate_hosts
 from tests.support import real_sites
-from tests.support.digits_of_sites import GOSSIP, assert_same_run
+from tests.support.digits_of_sites import GOSSIP, assert_identical_runs
 from tests.support.real_sites import Processes, trusting_flags_of
 
 needs_hosts = pytest.mark.skipif(
@@ -39,10 +39,9 @@ DIGITS = (
     "--dataset=npz",
     "--model=digits-cnn",
     "--batch_size=16",
-    "--eval_every=1",  # The scores of every epoch are compared with the simulation.
     "--nofigures",
 )
-# Equality with the simulation does not depend on the model, and this one halves the time of a site.
+# Equality of runs does not depend on the model, and this one halves the time of a site.
 SMALL_MODEL = "--model=mlp"
 # These runs take many steps, so optimized code saves more time than its compilation costs.
 OPTIMIZED = ("env", "XLA_FLAGS=", "JAX_DISABLE_MOST_OPTIMIZATIONS=0")
@@ -90,9 +89,10 @@ class Ring(Processes):
         images = (digits.images * 15).astype(np.uint8)[..., None]
         write_sites(self.folder / "data", self.names, images, digits.target)
 
-    def start_sites(self, names, flags):
+    def start_sites(self, names, flags, runs=""):
         for name in names:
             own = trusting_flags_of(name, self.folder / "data", self.folder)
+            own.append(f"--workdir={self.folder / runs / name}")
             self.start(name, [*flags, *own], [*self.hosts[name].prefix, *OPTIMIZED])
 
     def simulate(self, flags):
@@ -104,10 +104,29 @@ class Ring(Processes):
     def summary(self, name):
         return RunDirectory(self.folder / name).summary()
 
-    def assert_equal_to_simulation(self, flags):
-        self.simulate(flags)
-        assert_same_run(self.folder / "simulated", self.folder, self.names)
+    def mean_score(self, name):
+        """Each site has only its own scores."""
+        return np.mean([self.summary(site)[name] for site in self.names])
+
+    def assert_close_to_simulation(self, flags):
+        """Long runs amplify the different rounding, so this compares the accuracy."""
+        wanted = self.simulate(flags)["local_accuracy_mean"]
+        assert self.mean_score("local_accuracy_mean") == pytest.approx(wanted, abs=0.02)
         assert all(self.summary(name)["complete"] for name in self.names)
+
+    def assert_equal_to_undisturbed_run(self, flags):
+        self.start_sites(self.names, flags, runs="undisturbed")
+        self.wait(600)
+        assert_identical_runs(self.folder / "undisturbed", self.folder, self.names)
+        assert all(self.summary(name)["complete"] for name in self.names)
+
+    def seconds_per_step(self):
+        """Times 30 steps of a run that has just been started, after those that may compile."""
+        times = []
+        for step in (10, 40):
+            self.wait_until(lambda step=step: self.step("a") >= step, 400)
+            times.append(time.monotonic())
+        return (times[1] - times[0]) / 30
 
     def round_trip_seconds(self):
         """The shortest time in which the first host connects to its neighbour."""
@@ -141,17 +160,14 @@ def test_bytes_and_round_trips(name, tmp_path, measure):
         ring.use_digits()
         round_trip = ring.round_trip_seconds()
         ring.start_sites(ring.names, flags)
+        seconds = ring.seconds_per_step()
         ring.wait(400)
         on_cable = np.mean([host.bytes_sent for host in ring.hosts.values()])
-        summary, rows = ring.summary("a"), RunDirectory(tmp_path / "a").read_metrics()
-        ring.assert_equal_to_simulation(flags)
+        summary = ring.summary("a")
+        ring.assert_close_to_simulation(flags)
     steps = summary["steps"]
     reported, on_cable = summary["bytes_sent_per_agent"] / steps, on_cable / steps
     measured = sum(own["sent"] for own in summary["measured_bytes"].values()) / steps
-    # The first epoch includes waiting for the other sites to compile.
-    seconds = (rows[-1]["seconds_training"] - rows[0]["seconds_training"]) / (
-        steps - rows[0]["step"]
-    )
     print(
         f"\n{name}: {steps} steps; bytes per step: reported {reported:,.0f}, measured {measured:,.0f}, "
         f"on the cable {on_cable:,.0f}; {seconds / round_trip:.2f} round trips of {round_trip:.4f} s"
@@ -170,24 +186,18 @@ def seconds_per_round(flags, rounds_per_step, folder):
         ring.use_digits()
         delay = ring.round_trip_seconds() / 2
         ring.start_sites(ring.names, flags)
+        seconds = ring.seconds_per_step()
         ring.wait(400)
         summaries = [ring.summary(name) for name in ring.names]
-        first, *_, last = RunDirectory(folder / "a").read_metrics()
-        ring.assert_equal_to_simulation(flags)
-    # The first epoch includes waiting for the other sites to compile.
-    steps, rounds, seconds = (
-        last[name] - first[name] for name in ("step", "communication_rounds", "seconds_training")
-    )
+        ring.assert_close_to_simulation(flags)
     reported = sum(summary["bytes_sent_per_agent"] for summary in summaries)
     measured = sum(x["sent"] for summary in summaries for x in summary["measured_bytes"].values())
-    print(
-        f"\n{folder.name}: {seconds / steps:.2f} s per step; {measured / reported:.3f} x the bytes"
-    )
-    assert rounds == rounds_per_step * steps
-    assert seconds / rounds > 0.85 * delay
+    print(f"\n{folder.name}: {seconds:.2f} s per step; {measured / reported:.3f} x the bytes")
+    assert summaries[0]["communication_rounds"] == rounds_per_step * summaries[0]["steps"]
+    assert seconds / rounds_per_step > 0.85 * delay
     # Frames have headers, and the final evaluation sends one more model along the tree.
     assert reported <= measured <= 1.1 * reported
-    return seconds / rounds
+    return seconds / rounds_per_step
 
 
 def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path, measure):
@@ -200,18 +210,6 @@ def test_the_time_of_a_step_is_proportional_to_its_reported_rounds(tmp_path, mea
     # One round more or less in any method would change its time per round by at least a fifth.
     if measure:
         assert [ccl, tree] == pytest.approx([gossip, gossip], rel=0.18)
-
-
-def was_isolated(summary, name):
-    """A site that returns soon repeats its steps alone, so the report lists its links instead."""
-    if any(f"({name})" in site for site in summary["absent_sites"]):
-        return True
-    down = [
-        {step for first, last in ranges for step in range(first, last + 1)}
-        for link, ranges in summary["broken_links"].items()
-        if f"({name})" in link
-    ]
-    return len(down) == 2 and bool(down[0] & down[1])
 
 
 @pytest.mark.parametrize("method", ["continues", "waits"])
@@ -235,6 +233,9 @@ def test_each_site_is_killed_in_turn(method, tmp_path, measure):
             ring.wait_until(lambda step=step: min(map(ring.step, ring.names)) > step, 300)
             time.sleep(moments.uniform(0, 3))
             ring.kill(name)
+            if method == "continues":  # The others go on, however quickly the site could return.
+                step = max(map(ring.step, ring.names))
+                ring.wait_until(lambda step=step: max(map(ring.step, ring.names)) > step + 2, 300)
             ring.start_sites(name, flags)
         step = max(map(ring.step, ring.names))
         ring.wait_until(lambda: min(map(ring.step, ring.names)) > step, 300)
@@ -242,16 +243,15 @@ def test_each_site_is_killed_in_turn(method, tmp_path, measure):
         ring.wait(600)
         summaries = [ring.summary(name) for name in ring.names]
         if method == "waits":
-            ring.assert_equal_to_simulation(settings)
+            ring.assert_equal_to_undisturbed_run(settings)
             return
         undisturbed = ring.simulate(settings)
     failures = [(summary["absent_sites"], summary["broken_links"]) for summary in summaries]
-    print(f"\n{failures[0]}", *(x["local_accuracy_mean"] for x in (summaries[0], undisturbed)))
+    accuracy = ring.mean_score("local_accuracy_mean")
+    print(f"\n{failures[0]}", accuracy, undisturbed["local_accuracy_mean"])
     assert failures == [failures[0]] * 4
-    assert all(was_isolated(summaries[0], name) for name in ring.names)
-    if measure:  # Steps are then so short that no site can catch up.
-        assert len(summaries[0]["absent_sites"]) == 4
-    assert summaries[0]["local_accuracy_mean"] > undisturbed["local_accuracy_mean"] - 0.02
+    assert sorted(summaries[0]["absent_sites"]) == list(ring.names)
+    assert accuracy > undisturbed["local_accuracy_mean"] - 0.02
 
 
 @contextlib.contextmanager
@@ -274,7 +274,7 @@ def test_short_cuts_change_nothing(tmp_path):
                 step_during_cut = ring.step("b")
         ring.wait(300)
         assert step_during_cut < ring.step("b")
-        ring.assert_equal_to_simulation(flags)
+        ring.assert_equal_to_undisturbed_run(flags)
 
 
 def test_a_site_rejoins_after_a_cut_of_ten_minutes(tmp_path, measure):
@@ -291,12 +291,12 @@ def test_a_site_rejoins_after_a_cut_of_ten_minutes(tmp_path, measure):
         slow.unlink()
         ring.wait(600)
         summaries, undisturbed = [ring.summary(x) for x in ring.names], ring.simulate(settings)
-    absent = summaries[0]["absent_sites"]
-    print(f"\n{absent}", summaries[0]["local_accuracy_mean"], undisturbed["local_accuracy_mean"])
-    ((first, last),) = absent["site 1 (b)"]
+    absent, accuracy = summaries[0]["absent_sites"], ring.mean_score("local_accuracy_mean")
+    print(f"\n{absent}", accuracy, undisturbed["local_accuracy_mean"])
+    ((first, last),) = absent["b"]
     assert last - first > 250 / step_seconds and last < summaries[0]["steps"]
     assert all(summary["absent_sites"] == absent for summary in summaries)
-    assert summaries[0]["local_accuracy_mean"] > undisturbed["local_accuracy_mean"] - 0.02
+    assert accuracy > undisturbed["local_accuracy_mean"] - 0.02
 
 
 def test_slow_links_and_a_slow_site_change_nothing(tmp_path):
@@ -308,7 +308,7 @@ def test_slow_links_and_a_slow_site_change_nothing(tmp_path):
         ring.start_sites("acd", [*flags, "--patience=1"])
         ring.start_sites("b", [*flags, "--patience=1", f"--slow_while={slow}"])
         ring.wait(600)
-        ring.assert_equal_to_simulation(flags)
+        ring.assert_equal_to_undisturbed_run(flags)
 
 
 def test_a_large_ring(tmp_path, measure):
@@ -317,7 +317,7 @@ def test_a_large_ring(tmp_path, measure):
         ring.use_digits()
         ring.start_sites(ring.names, flags)
         ring.wait(1200)
-        ring.assert_equal_to_simulation(flags)
+        ring.assert_close_to_simulation(flags)
 
 
 @measurement
@@ -337,9 +337,7 @@ def test_five_sites_of_which_one_is_away_for_five_minutes(tmp_path):
         summaries, undisturbed = [ring.summary(x) for x in ring.names], ring.simulate(flags)
     print(f"\n{summaries[0]['absent_sites']} of {undisturbed['steps']} steps")
     for summary in summaries:
-        assert (
-            list(summary["absent_sites"]) == ["site 0 (a)"] and not summary["sites_without_result"]
-        )
+        assert list(summary["absent_sites"]) == ["a"] and not summary["sites_without_result"]
     for metric in ("local_accuracy_mean", "consensus_accuracy"):
-        print(metric, summaries[0][metric], undisturbed[metric])
-        assert summaries[0][metric] == pytest.approx(undisturbed[metric], abs=0.01)
+        print(metric, ring.mean_score(metric), undisturbed[metric])
+        assert ring.mean_score(metric) == pytest.approx(undisturbed[metric], abs=0.01)

@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from ccl_jax.runs.storage.directory import RunDirectory
 from tests.support import real_sites
 
 ROOT = Path(__file__).parents[2]
@@ -42,11 +41,17 @@ def test_its_command_has_the_exit_codes_that_the_unit_expects(unit, tmp_path, mo
     real_sites.write_site_file(tmp_path, ["berlin", "oslo"])
     small = ["--model=digits-cnn", "--image_size=8", "--epochs=100000", "--nofigures"]
     small.append("--trust_peers")  # There are only two sites.
+    small.append("--checkpoint_every=5")
 
     def start(name):
         command = shlex.split(service["ExecStart"].replace("berlin", name))
         quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
         return subprocess.Popen([*command, *small], cwd=tmp_path, **quiet)
+
+    def saved_step():
+        log = tmp_path / "runs/berlin/site.log"
+        text = log.read_text() if log.exists() else ""
+        return max(map(int, re.findall(r"Saved the checkpoint of step (\d+)", text)), default=0)
 
     assert start("berlin").wait(120) == int(service["RestartPreventExitStatus"])  # No images.
     for number, pixels in enumerate(
@@ -58,9 +63,9 @@ def test_its_command_has_the_exit_codes_that_the_unit_expects(unit, tmp_path, mo
         for name in ("berlin", "oslo"):
             (tmp_path / f"{name}.log").touch()
             sites.running[name] = start(name)
-        sites.wait_until(lambda: sites.step("runs/berlin") > 10)
+        sites.wait_until(lambda: saved_step() > 10)
         sites.running["berlin"].terminate()  # As `systemctl stop` does.
         assert sites.running["berlin"].wait(60) == int(service["SuccessExitStatus"])
-        stopped_at = RunDirectory(tmp_path / "runs/berlin").read_metrics()[-1]["step"]
+        stopped_at = saved_step()
         sites.running["berlin"] = start("berlin")
-        sites.wait_until(lambda: sites.step("runs/berlin") > stopped_at + 10)
+        sites.wait_until(lambda: saved_step() > stopped_at + 10)

@@ -11,11 +11,11 @@ from flax import linen as nn
 import ccl_jax
 from ccl_jax.privacy import centring
 from ccl_jax.sites._transport.protection import Protection
-from ccl_jax.sites.driver import group
-from ccl_jax.sites.driver.step.exchange import InMemory
+from ccl_jax.sites.driver import key_agreement
 from ccl_jax.sites.driver.step.secure_sums import SecureSums, with_shared_noise
 from tests.support import digits_of_sites, real_sites
 from tests.support.array_sites import Crash, crash_at
+from tests.support.site_queues import Sites
 
 pytest.importorskip("dp_accounting")
 pytestmark = pytest.mark.usefixtures("quick_redial")
@@ -33,10 +33,11 @@ def sums(monkeypatch):
     """The name, site, number of members, own first array and total of every complete masked sum."""
     records, total = [], SecureSums.total
 
-    def record(self, name, values, *arguments):
-        totals = total(self, name, values, *arguments)
-        ((site, own),) = values.items()
-        records.append((name, site, len(self._exchange.members), own[0].copy(), totals[0].copy()))
+    def record(self, name, own, *arguments):
+        totals, exchange = total(self, name, own, *arguments), self._exchange
+        records.append(
+            (name, exchange.site, len(exchange.members), own[0].copy(), totals[0].copy())
+        )
         return totals
 
     monkeypatch.setattr(SecureSums, "total", record)
@@ -116,7 +117,13 @@ def test_a_site_that_has_lost_its_directory_cannot_change_its_choice(tmp_path):
 
 def test_sites_refuse_to_share_noise_for_different_numbers_of_colluders(tmp_path, monkeypatch):
     # Site b allows for two colluders, but the others are told of only one.
-    monkeypatch.setattr(group.Group, "colluders", property(lambda x: 1 + (x._node.site == 1)))
+    agree = key_agreement.with_new_keys
+
+    def disagree(exchange, connection):
+        exchange.colluders = 1 + (exchange.site == 1)
+        return agree(exchange, connection)
+
+    monkeypatch.setattr(key_agreement, "with_new_keys", disagree)
     real_sites.write_site_file(tmp_path, SIZES)
 
     def run(name):
@@ -129,17 +136,20 @@ def test_sites_refuse_to_share_noise_for_different_numbers_of_colluders(tmp_path
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_the_scale_and_the_number_of_sums_do_not_depend_on_the_values(dtype, monkeypatch):
     attempts, attempt = [], SecureSums._attempt
-    monkeypatch.setattr(
-        SecureSums, "_attempt", lambda *x: attempts.append(attempt(*x)) or attempts[-1]
-    )
+
+    def record(*arguments):
+        attempts.append(result := attempt(*arguments))
+        return result
+
+    monkeypatch.setattr(SecureSums, "_attempt", record)
     rows = [[1e-20, 0.3, 2.0**90, np.nan], [0, 0.3, -(2.0**90), 1], [0, 0.3, 5, np.inf]]
     values = {site: [np.array(row, dtype)] for site, row in enumerate(rows)}
     group = with_shared_noise([0], std=12.0, sites=3)  # Multiples of 1/4.
-    (total,) = SecureSums(InMemory(nx.cycle_graph(3), True), Protection.PRIVATE).total(
-        "x", values, [group]
+    results = Sites(nx.cycle_graph(3), is_secure=True).run(
+        lambda x: SecureSums(x, Protection.PRIVATE).total("x", values[x.site], [group])
     )
-    assert total.tolist() == [0, 0.75, 5, 1]
-    assert [flags for _, flags, _ in attempts] == [[3]]
+    assert [total.tolist() for (total,) in results] == [[0, 0.75, 5, 1]] * 3
+    assert [flags for _, flags, _ in attempts] == [[3]] * 3
 
 
 def test_image_sites_share_the_noise_of_steps_and_centring(digits, sums, tmp_path):
@@ -154,8 +164,10 @@ def test_image_sites_share_the_noise_of_steps_and_centring(digits, sums, tmp_pat
     )
     a, b, _ = (real_sites.summary_of(tmp_path / name)["privacy"] for name in "abc")
     assert "shared" not in a["statement"] and "if all other sites collude" in b["statement"]
-    means = [total for name, _, _, _, total in sums if name == "feature mean"]
-    assert len(means) == 3 and (means[0] % 1 == 0).all()  # The noise is large, and so is the grid.
+    means = [total for name, _, _, _, total in sums if name == "sum over sites"]
+    assert len(means) == 3 and means[0].dtype == np.int64
+    # The noise is large, and so is the grid: a standard deviation has 68 to 136 of its steps.
+    assert 10 < np.abs(means[0]).max() < 1000
 
 
 @pytest.mark.slow
@@ -188,7 +200,6 @@ def test_sites_with_a_task_choose_for_themselves(sums, tmp_path, registries, one
         ("abc", "--nosecure_sums", "impossible with --nosecure_sums"),
         ("ab", "--trust_peers", "impossible with fewer than 3 sites"),
         ("abc", "--dp_colluders=0", "real sites do not have"),
-        ("abc", "--agents=2", "one agent per site"),
     ],
 )
 def test_a_site_refuses_before_it_connects(names, flag, message, digits, tmp_path):

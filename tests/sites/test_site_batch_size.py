@@ -2,7 +2,6 @@
 
 import itertools
 import shutil
-from unittest import mock
 
 import grain
 import jax
@@ -13,9 +12,7 @@ import pytest
 import ccl_jax
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites.arrays._data import SiteData
-from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step.stages import Staged
-from ccl_jax.sites.driver.training import Driver
 from experiments import site as site_command
 from tests.sites.test_function import PROGRAMS, private
 from tests.sites.test_real_sites import FINE_TUNED, with_network
@@ -120,6 +117,7 @@ def test_a_source_yields_the_subsets_of_the_simulation(source_has_weights):
 METHODS = {
     "exact": {},
     "ccl": {"algorithm": "qg-dsgdm-n", "lambda_m": 0.1, "lambda_d": 0.1},
+    "push-sum": {"algorithm": "sgp"},
     "diloco": {"algorithm": "diloco", "local_steps": 2, "hyperparameters": {"optimizer": "sgd"}},
 }
 
@@ -165,35 +163,23 @@ def test_other_programs_equal_the_loop(name, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compression", [None, "int8"])
 @pytest.mark.parametrize("changed", ["a", "b"])
-def test_sites_end_with_one_model_if_steps_are_repeated_with_another_size(
-    changed, compression, folder, monkeypatch
-):
-    program, save = classifier(compression=compression), Driver._save
-    # As after a power cut, the site has only its last regular checkpoint.
-    monkeypatch.setattr(
-        Driver, "_save", lambda self, is_leaving=False: 0 if is_leaving else save(self)
-    )
+def test_sites_end_with_one_model_if_steps_are_repeated_with_another_size(changed, folder):
+    program = classifier(compression="int8")
 
     def run(site):
         if site == changed:
             with pytest.raises(Crash):
                 train(program, folder, site, checkpoint_every=4, on_step=crash_at(7))
-        return train(program, folder, site, site_batch_size=2 if site == changed else None)
+            shutil.rmtree(folder / site / "checkpoints/7")  # As after a power cut.
+        size = 2 if site == changed else None
+        return train(program, folder, site, checkpoint_every=4, site_batch_size=size)
 
     first, *others = at_all_sites(run)
     assert "after step 4" in (folder / changed / "site.log").read_text()
+    assert not first.summary["restored_models"]
     for other in others:
         assert_close(other.state.params, first.state.params, atol=0)
-
-
-@pytest.mark.slow
-def test_a_method_that_needs_exact_repetition_refuses_a_change(folder):
-    program = classifier("dsgd", compression="int8")
-    at_all_sites(train, program, folder, steps=2, site_batch_size=4)
-    with pytest.raises(ValueError, match=r"was 4 and is now 8.*site_batch_size=4"):
-        train(program, folder, "a")
 
 
 def test_invalid_arguments_are_refused(folder):
@@ -210,8 +196,7 @@ def test_invalid_arguments_are_refused(folder):
 
 COMMANDS = {
     "exact": ("--algorithm=tree-all-reduce",),
-    "fine-tuned": (*FINE_TUNED, "--agents=2"),
-    "batch norm": ("--algorithm=tree-all-reduce", "--model=resnet8", "--norm=batch"),
+    "fine-tuned": FINE_TUNED,
 }
 
 
@@ -221,25 +206,26 @@ def test_the_command_equals_its_simulation(name, digits, tmp_path, computed_leng
     data, simulated = digits("ab"), tmp_path / "simulated"
     flags = [*with_network(COMMANDS[name], tmp_path), "--batch_size=16", "--epochs=2"]
     assert digits_of_sites.simulate(data, simulated, *flags, "--site_batch_size=b=3") == 0
-    assert computed_lengths == {3, 16}
     real_sites.write_site_file(tmp_path, "ab")
     a, b = (
         [*digits_of_sites.COMMON, *flags, *real_sites.trusting_flags_of(x, data, tmp_path)]
         for x in "ab"
     )
     real_sites.run_in_threads([a, [*b, "--site_batch_size=3"]])
+    assert computed_lengths == {3, 16}
     digits_of_sites.assert_same_run(simulated, tmp_path, "ab")
     assert RunDirectory(tmp_path / "b").read_json("site.json")["site_batch_size"] == 3
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1, 2])
-def test_a_resumed_simulation_keeps_its_sizes(seeds, digits, tmp_path, computed_lengths, capsys):
+def test_a_resumed_simulation_keeps_its_sizes(seeds, digits, tmp_path, capsys):
     flags = ["--batch_size=16", "--epochs=1", "--site_batch_size=a=3,b=3", f"--seeds={seeds}"]
     assert digits_of_sites.simulate(digits("ab"), tmp_path, *flags) == 0
-    computed_lengths.clear()
     resume = ["site", f"--workdir={tmp_path}", "--resume", "--epochs=2"]
-    assert site_command.main(resume) == 0 and computed_lengths == {3}
+    assert site_command.main(resume) == 0
+    reports = [RunDirectory(x.parent).read_json(x.name) for x in tmp_path.rglob("partition.json")]
+    assert [report["site_batch_sizes"] for report in reports] == [[[0, 3], [1, 3]]] * seeds
     assert site_command.main([*resume, "--site_batch_size=a=4"]) == 2
     assert "was not started with" in capsys.readouterr().err
 
@@ -252,7 +238,6 @@ def test_a_resumed_simulation_keeps_its_sizes(seeds, digits, tmp_path, computed_
         ("a=0", "invalid entry"),
         ("a=17 --batch_size=16", "batch size, 16"),
         ("a=4 --dp_epsilon=3", "differential privacy"),
-        ("a=4 --on_divergence=skip", "cannot combine"),
     ],
 )
 def test_invalid_flags_are_refused(flags, message, digits, tmp_path, capsys):
@@ -260,36 +245,6 @@ def test_invalid_flags_are_refused(flags, message, digits, tmp_path, capsys):
         digits_of_sites.simulate(digits("ab"), tmp_path, *f"--site_batch_size={flags}".split()) == 2
     )
     assert message in capsys.readouterr().err
-
-
-@pytest.mark.slow
-def test_a_root_that_repeats_steps_with_another_size_rejoins_the_others_at_once(folder):
-    program, models = array_sites.classifier(compression="int2"), {}
-
-    def run(site):
-        options = {"patience": np.inf, "checkpoint_every": 2}
-        if site == "a":
-            with pytest.raises(array_sites.Crash):
-                array_sites.train(program, folder, site, on_step=copy_then_crash, **options)
-            shutil.rmtree(folder / "a")
-            (folder / "at step 3").rename(folder / "a")
-            options["site_batch_size"] = 2
-
-        def record(state, _):
-            models[site, int(state.step)] = np.array(state.params["head"])
-
-        array_sites.train(program, folder, site, on_step=record, **options)
-
-    def copy_then_crash(state, metrics):
-        if state.step == 3:
-            shutil.copytree(folder / "a", folder / "at step 3")
-        array_sites.crash_at(6)(state, metrics)
-
-    # The neighbours keep their messages, as they do if the root is killed before its next checkpoint.
-    with mock.patch.object(Neighbors, "announce_checkpoint"):
-        array_sites.at_all_sites(run)
-    assert ("a", 3) in models
-    np.testing.assert_array_equal(models["a", 8], models["b", 8])
 
 
 def test_validation_uses_the_smaller_batch(folder):

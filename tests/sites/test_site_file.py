@@ -143,41 +143,28 @@ def test_infinite_patience_is_saved(tmp_path):
     assert connection_flags.with_saved(tmp_path, {})["patience"] == math.inf
 
 
-@pytest.mark.parametrize(
-    ("graph", "records", "absent"),
-    [
-        (nx.path_graph(2), {0: ({"1": [[10, 50]]}, []), 1: ({}, [[8, 50]])}, {"b": [[10, 50]]}),
-        (nx.path_graph(5), {0: ({}, []), 1: ({"2": [[90, 100]]}, [])}, {"c": [[90, 100]]}),
-        (
-            nx.cycle_graph(5),
-            {0: ({"1": [[50, 100]]}, []), 3: ({"2": [[80, 100]]}, []), 4: ({}, [])},
-            {"b": [[50, 100]], "c": [[80, 100]]},
-        ),
-    ],
-    ids=["two sites", "sites behind a lost one", "two lost neighbours"],
-)
-def test_only_observed_absences_are_reported(graph, records, absent):
-    records = {site: absences.Record(*fields) for site, fields in records.items()}
-    summary = absences.report(records, graph, "abcde"[: len(graph)], steps=100)
-    assert summary["absent_sites"] == absent and not summary["broken_links"]
-
-
 def test_absences_are_told_apart_from_broken_links():
-    ring, record = nx.cycle_graph(5), absences.Record
-    records = {
-        0: record(skipped=[[1, 30]]),  # It rejoined with an empty directory.
-        1: record(missed={"0": [[11, 30]], "2": [[40, 42]]}),
-        2: record(missed={"3": [[90, 100]]}),
-        4: record(missed={"0": [[12, 30]], "3": [[90, 100]]}),
-    }
-    summary = absences.report(records, ring, "abcde", steps=100)
+    ring, history = nx.cycle_graph(5), []
+    groups = [
+        (0, ring),
+        (10, nx.restricted_view(ring, [], [(0, 1)])),
+        (11, nx.restricted_view(ring, [0], [])),
+        (30, ring),
+        (50, nx.restricted_view(ring, [4], [])),  # The next group returns to an earlier step.
+        (39, nx.restricted_view(ring, [], [(2, 1)])),
+        (42, ring),
+        (89, nx.restricted_view(ring, [3], [])),
+        (95, nx.restricted_view(ring, [3], [])),
+    ]
+    for step, members in groups:
+        history = absences.continued(history, step, ring, members)
+    assert [change["step"] for change in history] == [10, 11, 30, 39, 42, 89]
+    summary = absences.report(history, {0: 0, 1: 2, 2: 0, 4: 0}, ring, "abcde", steps=100)
     assert summary == {
-        "restored_models": {},
+        "restored_models": {"b": 2},
         "complete": False,
         "absent_sites": {"a": [[12, 30]], "d": [[90, 100]]},
         "broken_links": {"a - b": [[11, 11]], "b - c": [[40, 42]]},
-        "unrecorded_links": {},
-        "sites_with_other_consensus": [],
         "sites_without_result": ["d"],
     }
     assert "a was absent for 19 steps (12-30)." in absences.describe(summary | {"steps": 100})

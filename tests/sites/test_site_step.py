@@ -1,22 +1,21 @@
 """The staged step of sites computes what the trainer's step computes, and sends what it reports."""
 
-import collections
-
 import jax
 import jax.numpy as jnp
-import networkx as nx
 import numpy as np
 import pytest
 
+from ccl_jax import trees
+from ccl_jax.devices import parallel
 from ccl_jax.runs.fitting import Fitter
-from ccl_jax.sites.driver.step import stages, sweeps
+from ccl_jax.sites.arrays._devices import Placement
+from ccl_jax.sites.arrays._program import UserProgram
+from ccl_jax.sites.driver.step import stages
 from ccl_jax.sites.driver.step.routing import graph_of_sites
 from ccl_jax.sites.driver.step.site_step import SiteStep
-from ccl_jax.sites.images import description, site_images, site_runs
-from ccl_jax.sites.images.simulation import make_program
+from ccl_jax.sites.images import augmented_step, description, site_images, site_runs
 from experiments._support import recommended_preset
-from tests.sites.test_sums import Clocked
-from tests.support import tiny_main  # noqa: F401 (registers the model mlp)
+from tests.support import site_queues, tiny_main  # noqa: F401 (registers the model mlp)
 from tests.support.methods import SYNCHRONOUS
 
 CCL = {"lambda_m": 0.1, "lambda_d": 0.1}
@@ -31,7 +30,6 @@ CASES = {
     # SOAP amplifies rounding errors in proportion to its rate. test_real_sites.py uses the full rate.
     "recommended": recommended_preset.RELATIVE | {"lr": 0.003},
     "masked": {"algorithm": "tree-all-reduce", "secure_sums": True},
-    "two agents per site": {**CCL, "agents": 2, "topology": "circulant:1,3"},
     "sign": {**TOP_K, "compression": "sign"},
     "int8 from zero": {**TOP_K, "compression": "int8", "compression_start": "zero"},
     "gossip steps": {**TOP_K, "gossip_steps": 3},
@@ -48,14 +46,8 @@ CASES = {
     "ccl and prototypes": {**CCL, "feature_loss": ("prototype:0.1",)},
     "ccl and gossip steps": {**CCL, "gossip_steps": 3},
     "spanning tree of a chain": {"algorithm": "tree-all-reduce", "topology": "chain"},
-    "spanning tree of several agents per site": {"algorithm": "tree-all-reduce", "agents": 2},
     "compressed sums": {"algorithm": "tree-all-reduce", "compression": "int8"},
     "2-bit sums": {"algorithm": "tree-all-reduce", "compression": "int2", "model": "digits-cnn"},
-    "compressed sums of two agents per site": {
-        "algorithm": "tree-all-reduce",
-        "compression": "int8",
-        "agents": 2,
-    },
     "compressed sums and local steps": {
         "algorithm": "diloco",
         "compression": "int8",
@@ -71,18 +63,6 @@ CASES = {
 }
 
 
-class Recording(Clocked):
-    """Also counts the bytes of the payloads by name."""
-
-    def __init__(self, graph, is_secure=False):
-        super().__init__(graph)
-        self.is_secure, self.bytes = is_secure, collections.Counter()
-
-    def send(self, name, outgoing, *protection):
-        self.bytes[name] += sum(len(format.encode(x)) for format, x in outgoing.values())
-        return super().send(name, outgoing, *protection)
-
-
 def prepare(data, **settings):
     method = settings.get("algorithm", "")
     if method.startswith(("relaysgd", "fedavg")):
@@ -91,77 +71,96 @@ def prepare(data, **settings):
         settings["topology"] = "full"
     config = site_runs.DEFAULTS.replace(dataset="npz", data_dir=str(data), model="mlp")
     config = config.replace(epochs=1, lr=0.01).replace(**settings)
-    own = [site_images.read_site(config, place) for place in site_images.places(config)]
-    known = description.agree(config, own, list("abcd"))
-    return site_runs.build_for(config, own, known, False, description.make_plan(known))
+    own = list(site_images.read_several(config).values())
+    data = description.share(config, own, description.agree(config, own, list("abcd")))
+    return site_runs.build_on(config, data, False, parallel.Plan(1))
 
 
+class Training:
+    """The sites of a run, which take the step of real sites with images."""
+
+    def __init__(self, run):
+        self.feed, first = Fitter(run).feed, Fitter(run).first_state()
+        self.sites = site_queues.Sites(graph_of_sites(run.network.topology), run.config.secure_sums)
+        batch = self._batches(next(self.feed.epoch(1)))[0]
+        parts, placement = augmented_step.parts_of(run, {}), Placement(first.params, True, 1)
+        self._program = UserProgram(parts, first, 0, batch, 1000, placement)
+        self._states = list(map(self._program.initial_state, self.sites.exchanges))
+        compiled = []
+
+        class SharedStep(SiteStep):
+            """All sites have the same program, so one of them traces it."""
+
+            def _compile(self, state):
+                compiled[:] = compiled or super()._compile(state)
+                return compiled
+
+        pairs = zip(self.sites.exchanges.values(), self._states, strict=True)
+        self.steps = [SharedStep(self._program.program, *pair) for pair in pairs]
+        for step in self.steps:
+            step.copies = step.zero_copies()
+
+    @property
+    def state(self):
+        """The state of all sites, in the trainer's form."""
+        states = map(self._program.for_user, self._states)
+        return trees.map_stacked(lambda *rows: jnp.concatenate(rows), *states)
+
+    def take_step(self, item):
+        """Returns the metrics of each site."""
+        batches = self._batches(item)
+        results = self.sites.run(
+            lambda x: self.steps[x.site](self._states[x.site], batches[x.site])
+        )
+        self._states, metrics = zip(*results, strict=True)
+        return metrics
+
+    def _batches(self, item):
+        batch = jax.device_get(self.feed.fetch(self.feed.constants, item))
+        return [jax.tree.map(lambda x, k=k: x[k : k + 1], batch) for k in self.sites.exchanges]
+
+
+@pytest.mark.filterwarnings("ignore:all-reduce weights all agents equally")
 @pytest.mark.slow_except(
     "qg-dsgdm-n", "ccl", "masked", "recommended", "compression and local steps"
 )
 @pytest.mark.parametrize("settings", CASES.values(), ids=CASES)
 def test_sites_compute_the_stacked_step_and_send_the_reported_bytes_and_rounds(settings, digits):
     run = prepare(digits("abcd"), **settings)
-    site_of_agent = run.data.sites.of_agents
-    exchange = Recording(
-        graph_of_sites(run.network.topology, site_of_agent), run.config.secure_sums
-    )
-    feed, found = Fitter(run).feed, Fitter(run).first_state()
-    step, stacked_step = (
-        SiteStep(make_program(run, feed), site_of_agent, exchange, found),
-        jax.jit(Fitter(run, feed).make_data_step()),
-    )
-    step.copies = step.zero_copies()
-    wanted, reported, rounds = found, 0, []
+    training = Training(run)
+    feed, sites, step = training.feed, training.sites, training.steps[0]
+    stacked_step = jax.jit(Fitter(run, feed).make_data_step())
+    reported, rounds = 0, []
     for item in list(feed.epoch(1))[:4]:
         # From the same state each time, because compression turns rounding errors into other choices.
-        wanted, metrics = stacked_step(found, feed.constants, item)
-        found, site_metrics = step(found, item)
-        for x, y in zip(*map(jax.tree.leaves, (found.params, wanted.params)), strict=True):
+        wanted, metrics = stacked_step(training.state, feed.constants, item)
+        of_sites = training.take_step(item)
+        for x, y in zip(*map(jax.tree.leaves, (training.state.params, wanted.params)), strict=True):
             np.testing.assert_allclose(x, y, atol=2e-4)
-        np.testing.assert_allclose(site_metrics.cross_entropy, metrics.cross_entropy, rtol=1e-3)
-        reported += int(site_metrics.traffic.bytes_sent().sum())
-        rounds.append(int(site_metrics.traffic.rounds[0]))
+        losses = np.concatenate([x.cross_entropy for x in of_sites])
+        np.testing.assert_allclose(losses, metrics.cross_entropy, rtol=1e-3)
+        reported += sum(int(x.traffic.bytes_sent().sum()) for x in of_sites)
+        rounds.append(int(of_sites[0].traffic.rounds[0]))
     # Each wait takes half a round trip.
     assert len(step.requests) <= (4 if run.config.lambda_d else 3) * run.config.gossip_steps
-    sent = sum(exchange.bytes.values())
     if not any(request.needs_all_sites for pause in step.requests for request in pause):
         # The sites find their pauses from the data flow, and the round from the order of the calls.
         assert max(rounds) == len(step.requests)
-    elif run.config.algorithm == "tree-all-reduce" and "agents" not in settings:
-        assert sum(rounds) == max(exchange.clocks.values())
-    if "agents" in settings:  # Messages within a site are counted, but not sent.
-        assert 0 < sent <= reported
-    else:
-        # Each compressed tensor has a header of up to 5 bytes, and signs may have a mask of zeros.
-        assert sent == pytest.approx(reported, rel=0.1, abs=4 * 8 * 100)
+    elif run.config.algorithm == "tree-all-reduce":
+        assert sum(rounds) == sites.rounds
+    # Each compressed tensor has a header of up to 5 bytes, and signs may have a mask of zeros.
+    assert sites.bytes_by("name").total() == pytest.approx(reported, rel=0.1, abs=4 * 8 * 100)
 
 
 def test_a_neighbour_receives_only_its_own_class_sums(digits):
-    run = prepare(digits("abcd"), **CCL)
-    site_of_agent = run.data.sites.of_agents
-    exchange = Recording(graph_of_sites(run.network.topology, site_of_agent))
-    feed, state = Fitter(run).feed, Fitter(run).first_state()
-    SiteStep(make_program(run, feed), site_of_agent, exchange, state)(state, next(feed.epoch(1)))
+    training = Training(prepare(digits("abcd"), **CCL))
+    training.take_step(next(training.feed.epoch(1)))
     # 8 directed edges; 418 parameters; 4 classes with 6 features and one count each.
-    assert exchange.bytes == {
+    assert training.sites.bytes_by("name") == {
         "params": 8 * 418 * 4,
         "class sums": 8 * 24 * 4,
         "class counts": 8 * 16,
     }
-
-
-@pytest.mark.parametrize("graph", [nx.cycle_graph(5), nx.star_graph(3), nx.path_graph(2)], ids=str)
-def test_collectives_reach_all_sites_along_the_edges(graph):
-    exchange = Recording(graph)
-    names = {site: f"site {site}" for site in graph}
-    assert exchange.all_gather("names", names, lambda value: True) == names
-    values = {site: [np.full((site + 1, 100), site, np.float32)] for site in graph}
-    (mean,) = sweeps.mean(exchange, "x", values)
-    count = len(graph)
-    np.testing.assert_allclose(mean, np.full(100, 2 * (count - 1) / 3), rtol=1e-6)
-    # 100 numbers and a count, up and down each edge of a spanning tree.
-    assert exchange.bytes["x"] == 2 * (count - 1) * 404
 
 
 def test_a_staged_function_pauses_at_each_call_to_the_host():

@@ -37,17 +37,17 @@ def all_known(config):
     return own, description.agree(config, own, ["site 0", "site 1", "site 2"])
 
 
-def test_a_site_sees_the_batches_that_its_agents_have_in_the_simulation(config):
+def test_a_site_sees_the_batches_that_it_has_in_the_simulation(config):
     """With nothing but its own images."""
-    own, known = all_known(config.replace(agents=2))
-    whole = config.replace(agents=6, batch_size=5)
+    own, known = all_known(config)
+    whole = config.replace(agents=3, batch_size=10)
     simulated = description.share(whole, own, known)
     alone = description.share(whole, own[1:2], dataclasses.replace(known, here=(1,)))
     assert len(alone.dataset.train_images) == 100
-    assert alone.report["agents"].tolist() == [2, 3]
-    here = np.array([2, 3])
+    assert alone.report["agents"] == (1,)
+    here = np.array([1])
     feeds = [feeding.make_feed(api.build(whole, data=each), here) for each in (simulated, alone)]
-    assert feeds[0].steps == feeds[1].steps == 10  # 50 images of an agent of the largest site.
+    assert feeds[0].steps == feeds[1].steps == 10  # The largest site has 100 images.
     for wanted, found in zip(feeds[0].epoch(1), feeds[1].epoch(1), strict=True):
         for a, b in zip(wanted, found, strict=True):
             np.testing.assert_array_equal(a, b)
@@ -114,8 +114,8 @@ def test_refused_in_one_line(flags, says, no_backbone, tmp_path, monkeypatch, ca
 
 @pytest.mark.parametrize("seeds", [1, 2])
 def test_a_simulation_is_resumed_with_its_directory_alone(seeds, data, tmp_path):
-    flags = ("--epochs=1", "--agents=2", "--lr=0.02", f"--seeds={seeds}")
+    flags = ("--epochs=1", "--lr=0.02", f"--seeds={seeds}")
     assert simulate(data, tmp_path, *flags) == 0
     assert site.main(["site", f"--workdir={tmp_path}", "--resume", "--epochs=2"]) == 0
     stored = [json.loads(file.read_text()) for file in tmp_path.rglob("summary.json")]
-    assert [(summary["agents"], summary["epochs"]) for summary in stored] == [(6, 2)] * seeds
+    assert [(summary["agents"], summary["epochs"]) for summary in stored] == [(3, 2)] * seeds

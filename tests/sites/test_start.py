@@ -1,84 +1,127 @@
-"""The start of a run, on nodes on 127.0.0.1: who has to be present, and who may change."""
+"""The start of `experiments.site`: sites that differ, and sites that correct their data."""
 
-import concurrent.futures
-import contextlib
-import time
+import re
 
+import numpy as np
+import pandas as pd
 import pytest
 
-from tests.sites.test_connections import Sites, in_threads, wait_until
+from ccl_jax.sites.joint_run import training
+from tests.sites.test_connections import wait_until
+from tests.sites.test_sum_over_sites import begin, log_of, results
+from tests.support import array_sites, digits_of_sites, real_sites
+from tests.support.array_sites import Crash
+from tests.support.real_sites import run_site, summary_of
+from tests.tasks.test_tabular import hospitals
+
+pytestmark = pytest.mark.usefixtures("promotion_in_threads", "quick_redial", "one_device")
+
+SCHEMA = 'ill = ["no", "yes"]\nage = { min = 20, max = 100 }\n'
+SECONDS = 300  # Three sites prepare and compile in one process.
 
 
-def begin(start, values=None):
-    """Goes through the start, and returns the facts for which the site has compiled."""
-    while True:
-        entries = start.wait_for_entries()
-        if start.wait_until_ready(entries, values or {}):
-            return [entry["facts"] for entry in entries]
+def write_sites(kind, folder):
+    """Returns the flags of three sites on a chain, in which a and c are not neighbours."""
+    real_sites.write_site_file(folder, "abc", graph='topology = "chain"')
+    (data := folder / "data").mkdir()
+    if kind == "images":
+        digits_of_sites.write(data)
+        common, suffix = digits_of_sites.COMMON, ".npz"
+    else:
+        hospitals(data)
+        (folder / "schema.toml").write_text(SCHEMA)
+        common = ["--task=tabular", "--label_column=ill", f"--schema={folder}/schema.toml"]
+        common, suffix = [*common, "--noalone"], ""
+    return {
+        name: [
+            *(*common, "--epochs=1", "--trust_peers", f"--sites={folder}/sites.toml"),
+            *(f"--name={name}", f"--data_dir={data / name}{suffix}", f"--workdir={folder / name}"),
+        ]
+        for name in "abc"
+    }
 
 
-@pytest.fixture
-def in_background():
-    """Runs `begin` for a node, and ends the waits that remain after the test."""
-    nodes = []
-    with concurrent.futures.ThreadPoolExecutor(8) as pool:
-
-        def submit(node, start, values=None):
-            nodes.append(node)
-            return pool.submit(begin, start, values)
-
-        yield submit
-        for node in nodes:
-            node.process.failure = ValueError("The test has ended.")
+def assert_one_complete_run(folder, commands):
+    for command in commands:
+        command.result(SECONDS)
+    summaries = [summary_of(folder / name) for name in "abc"]
+    assert all(x["complete"] and x["run_id"] == summaries[0]["run_id"] for x in summaries)
 
 
-def test_a_site_that_leaves_while_another_compiles_is_waited_for(in_background):
-    sites = Sites(3)
-    with sites.node(1) as b, sites.node(2) as c:
-        middle, slow = in_background(b, sites.start(b, "b")), sites.start(c, "c")
-        with sites.node(0) as a:
-            in_background(a, sites.start(a, "old a"))
-            entries = slow.wait_for_entries()
-            wait_until(lambda: all(c.process.roster.statuses()[k].token for k in (0, 1)))
-            a.process.failure = ValueError("Ctrl-C")
-        wait_until(lambda: len(b.process.connections()) == 1)
-        assert [entry["facts"] for entry in entries] == ["old a", "b", "c"]
-        last = in_background(c, slow)
-        time.sleep(0.5)
-        assert not b.process.roster.agreed and not c.process.roster.agreed
-        with sites.node(0) as a:
-            first = in_background(a, sites.start(a, "new a"))
-            assert [x.result(20) for x in (first, middle, last)] == [["new a", "b", "c"]] * 3
-            assert a.process.roster.run_id == b.process.roster.run_id == c.process.roster.run_id
+@pytest.mark.parametrize("action", ["--nocheck", "--check"])
+@pytest.mark.parametrize("kind", ["table", "images"])
+def test_all_sites_exit_with_all_differences(kind, action, tmp_path, capsys):
+    flags = write_sites(kind, tmp_path)
+    flags["a"].append("--seed=7")
+    flags["c"] += ["--class_weights=balanced", "--early_stopping=3", "--batch_size=16"]
+    commands = [[*own, action, "--patience=inf"] for own in flags.values()]
+    assert real_sites.exit_codes_in_threads(commands) == [2, 2, 2]
+    difference = real_sites.common_difference(capsys.readouterr().err, sites=3)
+    assert "--seed is 7 at a and 0 at b, c" in difference
+    assert "--early_stopping is None at a, b and 3 at c" in difference
+    assert re.search("--class_weights is [^;]* at a, b and 'balanced' at c", difference)
+    assert re.search("--batch_size is [^;]* at a, b and 16 at c", difference)
+    assert not [*tmp_path.glob("*/site.json"), *tmp_path.glob("*/sum-*")]
 
 
-def test_the_later_site_exits_if_chosen_settings_differ(in_background):
-    sites = Sites()
-    with sites.node(1) as earlier:
-        in_background(earlier, sites.start(earlier), {"epochs": 5})
-        time.sleep(0.05)
-        with sites.node(0) as later, pytest.raises(ValueError, match="epochs is 9 at a and 5 at b"):
-            begin(sites.start(later), {"epochs": 9})
-        assert not earlier.process.roster.agreed
+def test_the_others_wait_for_a_site_that_corrects_a_cell(tmp_path):
+    flags, file = write_sites("table", tmp_path), tmp_path / "data/c/t.csv"
+    correct = file.read_text()
+    table = pd.read_csv(file, dtype=str)
+    table.loc[3, "age"] = "unknown to Smith"
+    table.to_csv(file, index=False)
+    others = [begin(run_site, [*flags[name], "--patience=0.5"]) for name in "ab"]
+    wait_until(lambda: "Connected to a" in log_of(tmp_path, "b"))
+    with pytest.raises(ValueError, match="unknown to Smith"):
+        run_site(flags["c"])
+    file.write_text(correct)
+    assert_one_complete_run(tmp_path, [*others, begin(run_site, flags["c"])])
+    assert "Smith" not in log_of(tmp_path, "b")
 
 
-def test_sites_of_different_runs_never_connect():
-    sites = Sites()
-    earlier = sites.node(1)
-    time.sleep(0.05)
-    later = sites.node(0)
-    earlier.process.roster.agree([{"salt": "pilot"}] * 2)
-    later.process.roster.agree([{"salt": "study"}] * 2)
-    with earlier, later:
-        wait_until(lambda: later.process.failure)
-        assert "different runs" in str(later.process.failure)
-        assert earlier.process.failure is None and earlier.process.links[0].outages.instance is None
+def remove_examples(kind, data):
+    if kind == "table":
+        pd.read_csv(data / "c/t.csv")[10:].to_csv(data / "c/t.csv", index=False)
+        return
+    arrays = dict(np.load(data / "c.npz"))
+    np.savez(data / "c.npz", **{k: x[3:] if "train" in k else x for k, x in arrays.items()})
 
 
-def test_all_sites_of_a_chain_begin_the_same_run():
-    sites = Sites(4)
-    with contextlib.ExitStack() as stack:
-        nodes = [stack.enter_context(sites.node(site)) for site in (3, 2, 1, 0)]
-        found = in_threads(*(lambda n=n: begin(sites.start(n, n.site)) for n in nodes))
-    assert found == [[0, 1, 2, 3]] * 4
-    assert len({node.process.roster.run_id for node in nodes}) == 1
+@pytest.mark.parametrize("kind", [pytest.param("table", marks=pytest.mark.slow), "images"])
+def test_the_others_prepare_again_for_a_site_that_returns_with_other_data(
+    kind, tmp_path, monkeypatch, capsys
+):
+    flags, train, sizes = write_sites(kind, tmp_path), training.train, {x: [] for x in "abc"}
+
+    def crash_once_at_c(run, setup, connection, arguments):
+        name = connection.names[connection.site]
+        sizes[name].append(list(run.data.partition.sizes))
+        if name == "c" and len(sizes[name]) == 1:
+            raise Crash
+        return train(run, setup, connection, arguments)
+
+    monkeypatch.setattr(training, "train", crash_once_at_c)
+    a, b, c = (begin(run_site, own) for own in flags.values())
+    assert isinstance(c.exception(SECONDS), Crash)
+    real_sites.forget_calls(tmp_path / "sites.toml", "c")
+    remove_examples(kind, tmp_path / "data")
+    assert_one_complete_run(tmp_path, [a, b, begin(run_site, flags["c"])])
+
+    before, after = sizes["c"]
+    assert after[2] < before[2] and sizes["a"] == sizes["b"] == [before, after]
+    assert capsys.readouterr().err.count("note: c has returned with other data") == 3
+
+
+def test_sites_of_different_runs_do_not_work_together(folder):
+    program = array_sites.classifier()
+
+    def start(name, run, steps):
+        return begin(array_sites.train, program, folder, name, steps=steps, workdir=run / name)
+
+    pilot, study = folder / "pilot", folder / "study"
+    for run in (pilot, study):
+        results([start(name, run, steps=2) for name in "abc"])
+    for extension in [start(name, pilot if name == "c" else study, steps=4) for name in "abc"]:
+        with pytest.raises(ValueError, match=r"c is in the run \w+\. Pass the .* of the same run"):
+            extension.result(60)
+    assert summary_of(study / "a")["steps"] == 2

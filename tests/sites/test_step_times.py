@@ -8,7 +8,6 @@ import pytest
 
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import timing
-from ccl_jax.sites._transport.frames import Label, Refused
 from ccl_jax.sites.driver import bottleneck, step_times
 from ccl_jax.sites.driver.bottleneck import Remedies
 from ccl_jax.training.library import step_parts
@@ -16,8 +15,8 @@ from experiments.benchmark import separate_hosts
 from tests.support import real_sites
 from tests.support.array_sites import assert_close, at_all_sites, classifier, simulate, train
 
-USUAL = timing.Report("a", 5, 32, reading=0.0, computing=1.0, other=0.0, blocked=99.0, links={})
-ALL = Remedies({"int8": 4, "int4": 7, "int2": 12}, True, True, True, True)
+USUAL = timing.Report("a", 32, reading=0.0, computing=1.0, other=0.0, blocked=99.0, links={})
+ALL = Remedies({"int8": 4, "int4": 7, "int2": 12}, True, True, True)
 
 
 @pytest.mark.parametrize(
@@ -30,7 +29,7 @@ ALL = Remedies({"int8": 4, "int4": 7, "int2": 12}, True, True, True, True)
             {"computing": 50.0},
             Remedies(smaller_batch=True),
             "computing",
-            "=auto at that site in a new run.",
+            "or --site_batch_size=8 when it resumes.",
         ),
         ({"computing": 2.0}, Remedies(), "computing", "cannot be reduced"),
         (
@@ -115,7 +114,7 @@ def test_a_link_counts_neither_overlaps_nor_pauses_and_samples_rarely(monkeypatc
     monkeypatch.setattr(timing, "time", clock)
     timer = timing.LinkTimer()
     timer.is_on = True
-    gradients, validation = (Label.of(name, "").name for name in ("gradients", "validation"))
+    gradients, validation = "gradients", "validation"
 
     def at(now, event, *arguments):
         clock.now = now
@@ -143,11 +142,9 @@ def test_a_link_counts_neither_overlaps_nor_pauses_and_samples_rarely(monkeypatc
 @pytest.mark.parametrize(
     "fields", [{"site": "z"}, {"computing": -1.0}, {"batch_size": 0}, {"links": {"b": "fast"}}]
 )
-def test_an_invalid_report_is_refused(fields):
-    reports = timing.Reports("ab")
-    assert reports.add(USUAL) and not reports.add(USUAL)
-    with pytest.raises(Refused):
-        reports.add(USUAL._replace(**fields))
+def test_an_invalid_report_is_ignored(fields):
+    assert timing.read_report(USUAL._asdict(), "ab") == USUAL
+    assert timing.read_report(USUAL._asdict() | fields, "ab") is None
 
 
 def test_measuring_and_showing_every_step_does_not_change_the_result(folder, monkeypatch, capsys):

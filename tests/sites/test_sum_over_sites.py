@@ -8,7 +8,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 
 import jax
 import jax.numpy as jnp
@@ -112,7 +111,7 @@ def test_a_plain_sum_uses_only_the_edges_of_the_graph_in_a_fixed_order(tmp_path)
 
 
 def test_a_site_that_fails_during_the_sum_must_return_with_its_values(folder, monkeypatch):
-    crash_once(monkeypatch, secure_sums, "total_of_all_sites", lambda own, *_: own.here == (1,))
+    crash_once(monkeypatch, secure_sums, "total", lambda exchange, *_: exchange.site == 1)
     a, b, c = (begin(total, folder, name) for name in NAMES)
     assert isinstance(b.exception(60), Crash)
     with pytest.raises(
@@ -160,28 +159,28 @@ def test_a_sum_that_exceeds_the_largest_frame_reaches_a_site_that_only_dials(tmp
 
 
 def test_a_site_with_an_empty_directory_gets_its_sums_while_the_others_train(folder):
-    program, is_back = array_sites.classifier(), threading.Event()
+    program = array_sites.classifier()
 
     def run(name, on_step=None):
         sums = [total(folder, name), total(folder, name, dict.fromkeys(NAMES, 2), label="second")]
         result = array_sites.train(program, folder, name, on_step=on_step)
         return [*sums, total(folder, name, dict.fromkeys(NAMES, 3), label="after")], result
 
-    def pause(state, _):
-        if state.step == 5:
-            assert is_back.wait(60)
-
-    a, c = begin(run, "a", pause), begin(run, "c", pause)
+    a, c = begin(run, "a"), begin(run, "c")
     assert isinstance(begin(run, "b", array_sites.crash_at(5)).exception(60), Crash)
     assert total(folder, "b") == 321.0
     shutil.rmtree(folder / "b")
-    for changed in (21.0, np.zeros(2)):
-        with pytest.raises(ValueError, match=r"differ from those in the sum .* that . has stored"):
-            total(folder, "b", {"b": changed})
-    with pytest.raises(ValueError, match=r"still uses the sum 'statistics'.* another `workdir`"):
+    with pytest.raises(
+        ValueError, match="differ from those in the sum 'statistics' that the other"
+    ):
+        total(folder, "b", {"b": 21.0})
+    with pytest.raises(ValueError, match=r"sites differ: values is .*'float64\[2\]' at b"):
+        total(folder, "b", {"b": np.zeros(2)})
+    with pytest.raises(
+        ValueError, match=r"a is in the run .* b is in the sum .* original `workdir`"
+    ):
         total(folder, "b", workdir=folder / "new")
     assert total(folder, "b") == 321.0
-    is_back.set()
     wanted = ccl_jax.consensus(array_sites.simulate(program).params)
     for sums, result in results([a, begin(run, "b"), c]):
         assert sums == [321.0, 6, 9] and result.summary["complete"]
@@ -198,7 +197,9 @@ def test_a_stored_sum_is_never_returned_for_other_values_or_sites(folder):
         total(folder, "a", {"a": np.nan})
 
     real_sites.write_site_file(folder, "abd")
-    with pytest.raises(ValueError, match="over the sites a, b, c, but the site file lists a, b, d"):
+    with pytest.raises(
+        ValueError, match="over other sites than a, b, d, which the site file lists"
+    ):
         total(folder, "a")
     real_sites.write_site_file(folder, "abc")  # New keys do not invalidate a stored sum.
     assert total(folder, "a") == 321.0
@@ -217,18 +218,19 @@ def test_sites_with_the_sums_of_different_runs_do_not_work_together(tmp_path):
     results([begin(call, name, workdir=tmp_path / f"old {name}") for name in "ab"])
     results([begin(call, name, {"a": 1.0, "b": 2.0}) for name in "ab"])
     a = begin(call, "a", label="next")
-    wait_until(lambda: "Starting the sum 'next'" in log_of(tmp_path, "a"))
-    time.sleep(0.2)  # Only the site that starts later exits.
-    with pytest.raises(ValueError, match="have stored different sums with the label 'statistics'"):
-        call("b", label="next", workdir=tmp_path / "old b")
-    assert results([a, begin(call, "b", label="next")]) == [21.0] * 2
+    b = begin(call, "b", label="next", workdir=tmp_path / "old b")
+    for future in (a, b):
+        assert "the stored sum 'statistics' is not the same at a as at b" in str(
+            future.exception(60)
+        )
+    assert results([begin(call, name, label="next") for name in "ab"]) == [21.0] * 2
 
 
 MISTAKES = {
-    "shape": ({"x": np.ones(3)}, "values['x'] is 'float64[2]' at a and 'float64[3]' at c"),
-    "dtype": ({"x": np.ones(2, np.float32)}, "is 'float64[2]' at a and 'float32[2]' at c"),
-    "structure": ({"x": np.ones(2), "y": 1}, "values['y'] is missing at a"),
-    "many leaves": ([1] * 300, "the leaves at a and at c have other names"),
+    "shape": ({"x": np.ones(3)}, "values['x'] is 'float64[2]' at a, b and 'float64[3]' at c"),
+    "dtype": ({"x": np.ones(2, np.float32)}, "is 'float64[2]' at a, b and 'float32[2]' at c"),
+    "structure": ({"x": np.ones(2), "y": 1}, "\"values['y']\"] at c"),
+    "many leaves": ([1] * 300, "the list of leaves is not the same at a, b as at c"),
     "nan": ({"x": np.array([1, np.nan])}, "At c, values['x'] has a value that is missing or not"),
     "overflow": ({"x": 2**62}, "At c, values['x'] has a value whose magnitude exceeds 3.07e+18"),
 }
@@ -241,8 +243,7 @@ def test_all_sites_report_values_that_cannot_be_added(wrong, message, folder):
     futures = [begin(total, folder, name, values, topology=nx.path_graph(3)) for name in NAMES]
     errors = [future.exception(60) for future in futures]
     assert {type(error) for error in errors} == {ValueError}
-    (text,) = set(map(str, errors))
-    assert message in text and not list(folder.glob("*/sum-*"))
+    assert all(message in str(error) for error in errors) and not list(folder.glob("*/sum-*"))
 
 
 def test_pandas_labels_in_another_order_are_not_added_by_position(folder):
@@ -253,17 +254,18 @@ def test_pandas_labels_in_another_order_are_not_added_by_position(folder):
     assert all("['bmi', 'age']" in str(future.exception(60)) for future in futures)
 
 
-def test_a_site_that_omits_the_sum_is_told_and_can_return(folder):
+@pytest.mark.parametrize("call", ["run of 12 steps", "sum other"])
+def test_all_sites_report_that_one_omits_the_sum_and_can_start_again(call, folder):
     a, b = (begin(total, folder, name) for name in "ab")
-    wait_until(lambda: "Connected" in log_of(folder, "a"))
-    time.sleep(0.2)
-    message = "calls sum_over_sites with the label 'statistics', but c trains without that sum"
-    with pytest.raises(ValueError, match=message):
-        array_sites.train(array_sites.classifier(), folder, "c")
-    wait_until(lambda: message in log_of(folder, "a") + log_of(folder, "b"))
-    with pytest.raises(ValueError, match="c calls sum_over_sites with the label 'other', but"):
-        total(folder, "c", label="other")
-    assert results([a, b, begin(total, folder, "c")]) == [321.0] * 3
+    if call == "sum other":
+        c = begin(total, folder, "c", label="other")
+    else:
+        c = begin(array_sites.train, array_sites.classifier(), folder, "c")
+    errors = [future.exception(60) for future in (a, b, c)]
+    assert {type(error) for error in errors} == {ValueError}
+    (text,) = set(map(str, errors))
+    assert f"b is in the sum statistics; c is in the {call}. Make the same calls" in text
+    assert totals(folder) == [321.0] * 3
 
 
 INVALID = {

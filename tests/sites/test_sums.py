@@ -1,7 +1,5 @@
 """The sums of sites load all links evenly, need few rounds, and equal those of the simulation."""
 
-import collections
-
 import jax
 import jax.numpy as jnp
 import networkx as nx
@@ -12,8 +10,8 @@ from ccl_jax import graphs
 from ccl_jax.network import Network, _piecewise, _tree_sums, compression
 from ccl_jax.sites._transport.formats import Spec
 from ccl_jax.sites.driver.step.compressed_sums import TileCompression
-from ccl_jax.sites.driver.step.exchange import InMemory
 from ccl_jax.sites.driver.step.sums import Attachment, Sums
+from tests.support.site_queues import Sites
 
 GRAPHS = {
     "ring of 3": nx.cycle_graph(3),
@@ -28,39 +26,16 @@ GRAPHS = {
 EVEN_GRAPHS = ("ring of 3", "ring of 8", "ring of 15", "full")
 
 
-class Clocked(InMemory):
-    """Times the messages as if each took one round, and counts their bytes by sender."""
-
-    def __init__(self, graph):
-        super().__init__(graph)
-        self.clocks, self.bytes_by_site = collections.Counter(), collections.Counter()
-        self.largest = 0
-
-    def send(self, name, outgoing, *protection):
-        assert all(self.graph.has_edge(*edge) for edge in outgoing)
-        arrivals = {edge: self.clocks[edge[0]] + 1 for edge in outgoing}
-        for (site, _), (format, value) in outgoing.items():
-            size = len(format.encode(value))
-            self.bytes_by_site[site] += size
-            self.largest = max(self.largest, size)
-        receive = super().send(name, outgoing, *protection)
-
-        def timed(incoming):
-            assert {edge[::-1] for edge in incoming} == outgoing.keys()
-            for site, neighbor in incoming:
-                self.clocks[site] = max(self.clocks[site], arrivals[neighbor, site])
-            return receive(incoming)
-
-        return timed
-
-
 def draw(graph, *shapes):
     random = np.random.default_rng(0)
     return [random.standard_normal((len(graph), *shape), np.float32) for shape in shapes]
 
 
-def by_site(arrays):
-    return {site: [x[site : site + 1] for x in arrays] for site in range(len(arrays[0]))}
+def sum_rows(sites, arrays, *arguments, **options):
+    """Sums arrays `[sites, ...]`, and returns the result of each site."""
+    return sites.run(
+        lambda own: Sums(own).sum("x", [x[own.site, ...] for x in arrays], *arguments, **options)
+    )
 
 
 def simulate(graph, arrays, name="none"):
@@ -76,15 +51,15 @@ def simulate(graph, arrays, name="none"):
     return totals, errors, traffic.bytes_sent()
 
 
-def sum_compressed(exchange, arrays, name):
+def sum_compressed(sites, graph, arrays, name):
     """Returns the totals and errors of all sites, with leaves `[sites, ...]`."""
     lossy = dict(enumerate(map(jnp.asarray, arrays)))
     compressor = _piecewise.fit(compression.make(name), lossy, 1, {})
-    division = _tree_sums.divide(graphs.centre_trees(exchange.graph), {}, lossy, compressor)
+    division = _tree_sums.divide(graphs.centre_trees(graph), {}, lossy, compressor)
     tiles = jax.device_get(list(division.split(lossy).values()))
     specs = tuple(Spec(x.shape[2:], x.dtype) for x in tiles)
-    results = Sums(exchange).sum("x", by_site(tiles), TileCompression(division.compressor, specs))
-    stacked = list(map(np.stack, zip(*results.values(), strict=True)))
+    results = sum_rows(sites, tiles, TileCompression(division.compressor, specs))
+    stacked = list(map(np.stack, zip(*results, strict=True)))
     halves = stacked[: len(arrays)], stacked[len(arrays) :]
     return [division.join(dict(enumerate(half)), lossy) for half in halves]
 
@@ -94,16 +69,16 @@ def test_an_exact_sum_takes_twice_the_radius_and_the_reported_bytes(name):
     graph = GRAPHS[name]
     arrays = draw(graph, (331, 197), (), (0, 3), (41,))
     arrays.append(np.arange(len(graph) * 5000, dtype=np.int32).reshape(len(graph), -1))
-    exchange = Clocked(graph)
-    for totals in Sums(exchange).sum("x", by_site(arrays)).values():
+    sites = Sites(graph)
+    for totals in sum_rows(sites, arrays):
         for total, x in zip(totals, arrays, strict=True):
             assert total.dtype == x.dtype
             np.testing.assert_allclose(total, x.sum(axis=0, dtype=np.float64), rtol=0, atol=1e-5)
-    assert max(exchange.clocks.values()) == 2 * nx.radius(graph)
-    sent = [exchange.bytes_by_site[site] for site in sorted(graph)]
+    assert sites.rounds == 2 * nx.radius(graph)
+    sent = [sites.bytes_by("sender")[site] for site in sorted(graph)]
     assert sent == simulate(graph, arrays)[2].tolist()
     size = sum(x[0].nbytes for x in arrays)
-    assert exchange.largest < size / 4, (
+    assert max(len(message.payload) for message in sites.messages) < size / 4, (
         "A site would wait for most of the sum before it forwards any."
     )
     if name in EVEN_GRAPHS:
@@ -131,8 +106,8 @@ def test_one_compressed_tensor_is_divided_among_all_sites(name):
 )
 def test_compressed_sums_equal_those_of_the_simulation(name, graph):
     arrays = draw(graph, (301, 457), (13, 64, 80), (9,))
-    exchange = Clocked(graph)
-    totals, errors = sum_compressed(exchange, arrays, name)
+    sites = Sites(graph)
+    totals, errors = sum_compressed(sites, graph, arrays, name)
     wanted_totals, wanted_errors, reported = simulate(graph, arrays, name)
     for k, x in enumerate(arrays):
         # Nothing is lost: the total and the errors add up to the exact sum.
@@ -140,7 +115,7 @@ def test_compressed_sums_equal_those_of_the_simulation(name, graph):
         # A rounding error can change the code of a few entries. Another order would change all of them.
         for found, wanted in ((totals[k], wanted_totals[k]), (errors[k], wanted_errors[k])):
             assert np.median(abs(found - wanted)) < 0.1 * np.median(abs(wanted_errors[k]))
-    sent = [exchange.bytes_by_site[site] for site in sorted(graph)]
+    sent = [sites.bytes_by("sender")[site] for site in sorted(graph)]
     np.testing.assert_allclose(sent, reported, rtol=1e-3)  # A packed piece has one more byte.
 
 
@@ -161,17 +136,20 @@ def test_each_tile_is_compressed_along_its_own_tree(float64):
 def test_the_members_of_a_smaller_group_sum_along_their_own_edges():
     graph, members = nx.complete_graph(6), nx.cycle_graph([0, 4, 2, 5])
     (x,) = draw(graph, (20_000,))
-    exchange = Clocked(members)
-    exchange.set_members(members)
-    (mean,) = Sums(exchange).mean("x", {site: [x[site : site + 1]] for site in members})
-    np.testing.assert_allclose(mean, x[list(members)].mean(axis=0), atol=1e-6)
+    sites = Sites(graph, members=members)
+    for (mean,) in sites.run(lambda own: Sums(own).mean("x", [x[own.site]])):
+        np.testing.assert_allclose(mean, x[list(members)].mean(axis=0), atol=1e-6)
 
 
 def test_an_attachment_is_summed_once_and_does_not_change_the_order_of_additions():
     graph = nx.cycle_graph(5)
-    values, seen = by_site(draw(graph, (20_000,))), []
-    sums = Sums(InMemory(graph))
-    sums.attachment = Attachment(np.array([2**63], np.uint64), seen.append)
-    with_attachment, without = (sums.sum("x", values)[0] for _ in range(2))
-    np.testing.assert_array_equal(with_attachment, without)
-    assert [total.tolist() for total in seen] == [[5 * 2**63 % 2**64]]
+    (x,), seen = draw(graph, (20_000,)), []
+
+    def sum_twice(exchange):
+        sums = Sums(exchange)
+        sums.attachment = Attachment(np.array([2**63], np.uint64), seen.append)
+        return [sums.sum("x", [x[exchange.site]]) for _ in range(2)]
+
+    for with_attachment, without in Sites(graph).run(sum_twice):
+        np.testing.assert_array_equal(with_attachment, without)
+    assert [total.tolist() for total in seen] == [[5 * 2**63 % 2**64]] * 5

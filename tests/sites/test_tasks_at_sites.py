@@ -100,8 +100,8 @@ def test_sites_equal_the_simulation(method, folder):
 
 @pytest.mark.slow
 def test_a_slow_site_chooses_its_batch_size_and_keeps_it(folder, monkeypatch):
-    def measure(task):
-        return balancing.Speed(4.0 if task.step._exchange.here == (1,) else 1.0, 0.0, 8)
+    def measure(step, *_):
+        return balancing.Speed(4.0 if step._exchange.site == 1 else 1.0, 0.0, 8)
 
     monkeypatch.setattr(balancing, "measure", measure)
     flags = [
@@ -209,15 +209,6 @@ def test_early_stopping_keeps_the_best_model_and_the_test_examples(folder, capsy
     assert second.out == first.out and "Training alone" not in second.err
 
 
-def test_the_check_compares_the_settings(folder, capsys):
-    flags = {
-        x: ["--task=shapes", "--check", "--trust_peers", *site_flags(folder, x)] for x in SIZES
-    }
-    flags["c"].append("--lr=0.5")
-    assert real_sites.exit_codes_in_threads(list(flags.values())) == [2, 2, 2]
-    assert "lr is 0.1 at a and 0.5 at c" in capsys.readouterr().err
-
-
 def write_task(path, test_labels="y[:2]"):
     path.write_text(
         "import numpy as np, flax.linen as nn, ccl_jax\n"
@@ -322,8 +313,8 @@ def test_private_sites_have_secret_noise_and_name_the_sums(folder):
 @pytest.mark.parametrize(
     "flag, message",
     [
-        ("--agents=2", "one agent at each of the 3 sites"),
-        ("--on_divergence=skip", "supports only --on_divergence=stop"),
+        ("--agents=2", "each site trains one model"),
+        ("--on_divergence=skip", "is not supported at real sites"),
         ("--model=resnet8", "applies only to image datasets"),
         ("--algorithm=nothing", "nothing"),
         ("--early_stopping=2 --dp_epsilon=3", "which differential privacy does not cover"),

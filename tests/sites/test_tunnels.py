@@ -17,7 +17,7 @@ from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import diagnosis, node, proxy
 from experiments import site as site_command
 from experiments.benchmark import separate_hosts
-from tests.sites.test_connections import Sites, in_threads, swap, wait_until
+from tests.sites.test_connections import Sites, in_threads, is_connected, swap, wait_until
 from tests.support import digits_of_sites, real_sites
 from tests.support.real_sites import Proxy, free_addresses
 
@@ -33,27 +33,27 @@ def relayed(bytes_per_second):
         entries = sites.changed(1, address=relay.address)
         second = sites.node(1, entries, listen=sites.entries[1].address)
         with second, sites.node(0, entries) as first:
-            yield relay, [sites.neighbors(first), sites.neighbors(second)], (first, second)
+            yield relay, (first, second)
 
 
-def exchange(neighbors, size, step=0):
+def exchange(nodes, size):
     values = np.random.default_rng(0).integers(256, size=size, dtype=np.uint8)
-    for received in in_threads(*(lambda x=x: swap(x, step, values) for x in neighbors)):
-        np.testing.assert_array_equal(*received.values(), values)
+    for received in in_threads(*(lambda x=x: swap(x, values) for x in nodes)):
+        np.testing.assert_array_equal(received, values)
 
 
 def test_a_slow_link_behind_a_relay_stays_connected(monkeypatch):
     # The message takes twice as long as the silence after which a connection is dead.
     monkeypatch.setattr(node, "BEAT_SECONDS", 0.2)
-    with relayed(100_000) as (relay, neighbors, _):
-        exchange(neighbors, 500_000)
+    with relayed(100_000) as (relay, nodes):
+        exchange(nodes, 500_000)
         assert relay.connections == 1
 
 
 @pytest.mark.slow
 def test_a_link_stays_connected_at_a_few_kilobytes_per_second():
-    with relayed(4_000) as (relay, neighbors, _):
-        exchange(neighbors, 300_000)
+    with relayed(4_000) as (relay, nodes):
+        exchange(nodes, 300_000)
         assert relay.connections == 1
 
 
@@ -63,18 +63,18 @@ def test_both_ends_notice_a_cut_behind_a_relay_in_the_middle_of_a_message(
     beat_seconds, monkeypatch
 ):
     monkeypatch.setattr(node, "BEAT_SECONDS", beat_seconds)
-    with relayed(math.inf) as (relay, neighbors, nodes):
+    with relayed(math.inf) as (relay, nodes):
 
         def cut_and_mend():
             wait_until(lambda: len(relay.recorded) > 1_000_000)
             relay.is_cut, began = True, time.monotonic()
-            while any(each.process.connections() for each in nodes):
+            while any(map(is_connected, nodes)):
                 time.sleep(0.05)
             relay.is_cut = False
             return time.monotonic() - began
 
         # The message is larger than the buffers of the sockets, so both ends are blocked in a write.
-        seconds, _ = in_threads(cut_and_mend, lambda: exchange(neighbors, 30_000_000))
+        seconds, _ = in_threads(cut_and_mend, lambda: exchange(nodes, 30_000_000))
     assert relay.connections > 1 and seconds < 13 * beat_seconds + 3
 
 

@@ -5,25 +5,19 @@ import tracemalloc
 import zlib
 
 import jax.numpy as jnp
-import networkx as nx
 import numpy as np
 import pytest
 
 from ccl_jax.network import compression
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.formats import Arrays, Json, Spec
-from ccl_jax.sites._transport.frames import Key, Kind, Label, Message, Refused
-from ccl_jax.sites._transport.link import Link
-from ccl_jax.sites._transport.roster import Roster, Status
-from ccl_jax.sites._transport.session import Process, Session
-from ccl_jax.sites.driver import absences, final_report, run_identity
-from ccl_jax.sites.images import description
-from ccl_jax.sites.images.scoring import is_valid_scores
+from ccl_jax.sites._transport.frames import Kind, Refused
+from ccl_jax.sites.driver import absences, call, points, run_identity
+from tests.support.site_cables import CHANNEL, Process, Starved, new_link, send, starve, take_frame
 
 VALUES = np.random.default_rng(0).normal(size=1000).astype(np.float32)
 DENSE = Arrays((Spec.of(VALUES),))
 PACKED = Arrays((Spec.of(VALUES),), is_compressed=True)
-FACTS = {"classes": ["x", "y"], "images": 5, "tests": 2, "agents": 1, "class_counts": []}
 
 
 def compressed(name, values=VALUES):
@@ -61,48 +55,35 @@ def test_any_array_arrives_unchanged(values, is_compressed):
         np.testing.assert_array_equal(found, values, strict=True)
 
 
-class Starved(Exception):
-    """The link has read all frames and waits for more."""
+def receive(stream, format=DENSE):
+    """The value that a link makes of some bytes, when it expects the message "params"."""
+    link = new_link()
+    with link.changed:
+        link.ask()
+        link.deliver(CHANNEL, 0, memoryview(stream))
+    return link.receive("params", format, starve)
 
 
-def receive(sent_frames, format=DENSE):
-    """The value that a link makes of frames, when it expects the message "params" of step 8."""
-
-    def starve():
-        raise Starved
-
-    link = Link("peer")
-    link._has_arrived.wait = lambda timeout: None
-    for frame in sent_frames:
-        if isinstance(chunk := frames.decode(frame), frames.Chunk):
-            link.deliver(chunk, None)
-    return link.receive(Key(7, 0), "params", format, starve)
-
-
-def message(key=Key(7, 0), name="params", format=DENSE, payload=None):  # noqa: B008
+def message(name="params", format=DENSE, payload=None, length=None):
+    """The bytes of a message, which may claim another length."""
     payload = format.encode([VALUES]) if payload is None else payload
-    return list(frames.encode_message(Message(key, Label.of(name, format.layout), payload)))
+    checksums = (zlib.crc32(text.encode()) for text in (name, format.layout))
+    return struct.pack("<IIQ", *checksums, length or len(payload)) + payload
 
 
-def test_repeated_and_restarted_messages_are_harmless():
-    large = np.arange(600_000, dtype=np.float32)
-    format = Arrays((Spec.of(large),))
-    chunks = message(format=format, payload=format.encode([large]))
-    assert len(chunks) == 3
-    (found,) = receive([*message(Key(6, 0)), *chunks[:2], *chunks], format)
-    np.testing.assert_array_equal(found, large)
-    with pytest.raises(Refused, match="out of order"):
-        receive([chunks[0], chunks[2]], format)
+def test_a_link_sends_the_header_that_it_expects():
+    link = new_link()
+    send(link, "params", DENSE, [VALUES])
+    link.note_ask(CHANNEL, 0, 1 << 20)
+    assert frames.decode(link.next_frame(1 << 20)).body == message()
+    np.testing.assert_array_equal(receive(message())[0], VALUES)
 
 
 WRONG = {
-    "message 0 of step 9 instead of 'params' at step 8": message(Key(8, 0)),
-    "message 1 of step 8": message(Key(7, 1)),
-    "an invalid request to skip to step 10": message(Key(9, -1)),
     "another name": message(name="momentum"),
     "other shapes or dtypes": message(format=Arrays((Spec((1000,), np.dtype(np.int32)),))),
     "the unexpected length of 3,999 bytes": message(payload=bytes(3999)),
-    "a non-finite value in 'params' at step 8": message(payload=(VALUES + np.inf).tobytes()),
+    "a non-finite value in 'params'": message(payload=(VALUES + np.inf).tobytes()),
     "a non-finite value": message(payload=(VALUES * np.nan).tobytes()),
 }
 
@@ -114,13 +95,12 @@ def test_an_unexpected_message_is_refused(reason):
 
 
 def test_a_claimed_size_allocates_nothing():
-    label = Label.of("params", DENSE.layout)
-    terabyte = struct.pack("<BqiIIQQ", 0, 7, 0, *label, 1 << 40, 0) + bytes(frames.CHUNK_BYTES)
+    terabyte = message(length=1 << 40)
     deflated = zlib.compress(bytes(3_000_000))
     bomb = message(format=PACKED, payload=struct.pack("<BI", 3, len(deflated)) + deflated)
     many = message(format=PACKED, payload=struct.pack("<BI", 1, 2**32 - 1))
     tracemalloc.start()
-    for sent, format in (([terabyte], DENSE), (bomb, PACKED), (many, PACKED)):
+    for sent, format in ((terabyte, DENSE), (bomb, PACKED), (many, PACKED)):
         with pytest.raises(Refused):
             receive(sent, format)
     peak = tracemalloc.get_traced_memory()[1]
@@ -160,7 +140,7 @@ def test_fuzzed_messages_are_refused_or_have_the_expected_form():
         if random.random() < 0.5:
             sent = message(format=PACKED, payload=mutate(payload, random))
         else:
-            sent = [mutate(message(format=PACKED, payload=payload)[0], random)]
+            sent = mutate(message(format=PACKED, payload=payload), random)
         try:
             found = receive(sent, PACKED)
         except (Refused, Starved):
@@ -171,69 +151,72 @@ def test_fuzzed_messages_are_refused_or_have_the_expected_form():
     assert min(outcomes.values()) > 200
 
 
-def test_fuzzed_control_frames_never_raise():
-    entry = {
-        "facts": FACTS,
-        "old_checkpoints": [3],
-        "salt": "",
-        "keyed_digest": "",
-        "certificate": "",
-    }
-    status = Status(entry, "x", 1, ["y"], "", {}, "", "")._asdict()
-    hello = {"instance": "x", "uptime_ms": 1, "is_check": False, "settings": {"lr": 1}}
-    position = {"step": 0, "slot": -1, "offset": 0, "crc": 0, "heard": -1}
-    conversation = [
-        (Kind.HELLO, hello | {"roster": {"statuses": {}, "agreed": []}}),
-        (Kind.ROSTER, {"statuses": {"1": [5, status]}, "agreed": []}),
-        (Kind.ROSTER, {"statuses": {}, "agreed": [entry, entry]}),
-        (Kind.READY, position | {"view": 0, "run": {"epochs": 2}}),
-        (Kind.CREDIT, {"size": 8}),
-        (Kind.FINISHED, {"step": 3, "slot": 1, "has_heard": True}),
-        (Kind.SAVED, {"step": 3}),
-        (Kind.LINKS, {"site": "peer", "version": 1, "neighbors": ["own"], "min_sites": 2}),
-        (Kind.BYE, {"signal": 15}),
+def test_fuzzed_frames_never_raise():
+    entry = {"facts": {"examples": 5}, "salt": "", "keyed_digest": "", "certificate": ""}
+    history = [{"step": 1, "sites": [2], "links": [[0, 1]]}]
+    offer = points.Offer(points=[[2, 3]], history=history)._asdict()
+    failure = ["b", "text", "final"]
+    rows = [
+        {"site": 1, "name": "b", "links": [5], "settings": {"lr": 1}, "entry": entry},
+        {"token": 4, "offer": offer, "roster": [entry, entry], "saved": [2]},
+        {"ended": {"x": [], "y": failure}, "expelled": {"5": failure}, "failure": failure},
     ]
-    random, warnings = np.random.default_rng(2), []
-    for _ in range(3000):
-        sent = [frames.encode_control(kind, **fields) for kind, fields in conversation]
-        chosen = random.integers(len(sent))
-        kind, fields = conversation[chosen]
-        if random.random() < 0.5:
-            sent[chosen] = mutate(sent[chosen], random)
-        else:
-            sent[chosen] = bytes([kind]) + frames.encode_json(mutate_json(fields, random))
-        link, roster = (
-            Link("peer"),
-            Roster(2, lambda x: run_identity.is_valid_entry(x, description.is_valid_facts)),
-        )
-        process = Process("own", {"lr": 1}, roster, {1: link}, warnings.append, run={"epochs": 2})
-        session = Session(process, link)
+
+    def row_frame(version, fields):
+        return frames.encode(Kind.ROW, 9, version, body=[frames.encode_json(fields)])
+
+    conversation = [
+        frames.encode(Kind.HELLO, 9),
+        *(row_frame(version, fields) for version, fields in enumerate(rows, 1)),
+        frames.encode(Kind.ASK, CHANNEL, 0, 100, 1, 100),
+        frames.encode(Kind.DATA, CHANNEL, 0, body=[b"data"]),
+        *map(frames.encode, (Kind.PING, Kind.PONG, Kind.BUSY)),
+    ]
+
+    def warnings_of(sent):
+        own = Process(0, [1], call._is_valid_row)
+        send(own.links[1], "params", DENSE, [VALUES])
+        session = own.session(1)
         for frame in sent:
             session.handle(frame)
-        for known in (*roster.agreed, *(x.entry for x in roster.statuses().values())):
-            assert description.is_valid_facts(known["facts"])
-    assert len(warnings) > 1000
-    assert all("peer" in line and line.isprintable() for line in warnings)
+            while take_frame(session):
+                pass
+        for row in own.board.rows.values():
+            assert all(map(run_identity.is_valid_entry, row.roster))
+            if row.token:
+                points.choose({1: points.Offer(**row.offer)}, is_replaceable=False)
+        return own.warnings
+
+    assert not warnings_of(conversation)
+    random, warnings = np.random.default_rng(2), []
+    for _ in range(1000):
+        sent = list(conversation)
+        if random.random() < 0.5:
+            chosen = random.integers(len(sent))
+            sent[chosen] = mutate(sent[chosen], random)
+        else:
+            version = int(random.integers(len(rows))) + 1
+            sent[version] = row_frame(version, mutate_json(rows[version - 1], random))
+        warnings += warnings_of(sent)
+    assert len(warnings) > 500
+    assert all("b sent" in line and line.isprintable() for line in warnings)
 
 
 def test_fuzzed_final_reports_are_refused_or_usable():
     report = {
-        "absences": {"missed": {"0": [[2, 5]]}, "skipped": [[7, 9]]},
-        "scores": {"10": [[0.5, 1.25, 0.5]]},
-        "consensus": "digest",
+        "complete": False,
+        "absent_sites": {"a": [[2, 5]]},
+        "broken_links": {"a - b": [[7, 9]]},
+        "sites_without_result": ["a"],
+        "restored_models": {"b": 2},
     }
-    random, format, accepted = (
-        np.random.default_rng(3),
-        Json(lambda x: final_report.is_valid(x, is_valid_scores)),
-        0,
-    )
+    random, format, accepted = np.random.default_rng(3), Json(absences.is_valid_report), 0
     for _ in range(1000):
         try:
             value = format.decode(format.encode(mutate_json(report, random)))
         except Refused:
             continue
-        records = {0: absences.Record(), 1: absences.Record(**value["absences"])}
-        assert "complete" in absences.report(records, nx.path_graph(2), "ab", 20)
+        assert all(map(str.isprintable, absences.describe(value | {"steps": 20}).split("\n")))
         accepted += 1
     assert 0 < accepted < 500
 

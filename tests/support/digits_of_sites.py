@@ -2,6 +2,7 @@
 
 `python -m tests.support.digits_of_sites FLAGS` is experiments.site with the model mlp. With the
 additional flag --slow_while=FILE, every step takes longer by the seconds in that file while it exists.
+With --step_file=FILE, the site writes the number of each step that it has computed to that file.
 """
 
 import contextlib
@@ -14,9 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 from sklearn.datasets import load_digits
 
+import ccl_jax
 from ccl_jax.models import hub
 from ccl_jax.models.vit import ViT
-from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites.driver.step.site_step import SiteStep
 from experiments import site
@@ -72,26 +73,25 @@ def simulate(data: Path, workdir: Path, *flags: str) -> int:
 
 
 def assert_same_run(simulated: Path, real: Path, names: str) -> None:
-    """The states and the test results at all sites equal those of the simulation, to the bit."""
-    together, rows = Checkpoints(simulated / "checkpoints"), RunDirectory(simulated).read_metrics()
-    step = together.choose("last")
-    arrays = together.arrays(step)
-    is_masked = RunDirectory(simulated).read_json("config.json")["secure_sums"]
+    """The models and the test results at all sites equal those of the simulation, up to rounding."""
+    together, wanted = ccl_jax.load_run(simulated), RunDirectory(simulated).summary()
     for number, name in enumerate(names):
-        own = Checkpoints(real / name / "checkpoints").arrays(step)
-        assert own.keys() == arrays.keys()
-        for key, value in arrays.items():
-            if value.ndim and key != ".key" and ".shared" not in key:
-                value = np.array_split(value, len(names))[number]
-            np.testing.assert_array_equal(own[key], value, err_msg=key, strict=True)
-        for found, wanted in zip(RunDirectory(real / name).read_metrics(), rows, strict=True):
-            # Real sites compute the consensus model only at the end.
-            prefixes = ("local_", "consensus_") if wanted is rows[-1] else "local_"
-            compared = [key for key in wanted if key.startswith(prefixes)]
-            if is_masked:  # The scores stay at their site.
-                compared = [key for key in compared if key.endswith(f"_site_{number}")]
-            assert compared
-            assert {key: found[key] for key in compared} == {key: wanted[key] for key in compared}
+        own, found = ccl_jax.load_run(real / name), RunDirectory(real / name).summary()
+        jax.tree.map(
+            lambda x, y: np.testing.assert_allclose(x, y, atol=2e-5),
+            (own.variables(0), own.consensus),
+            (together.variables(number), together.consensus),
+        )
+        for kind in ("local", "consensus"):
+            key = f"{kind}_accuracy_site_{number}"
+            assert found[key] == wanted[key]
+
+
+def assert_identical_runs(first: Path, second: Path, names: str) -> None:
+    """The models of two runs of real sites are equal to the bit."""
+    for name in names:
+        runs = [ccl_jax.load_run(folder / name) for folder in (first, second)]
+        jax.tree.map(np.testing.assert_array_equal, *((x.variables(0), x.consensus) for x in runs))
 
 
 def slow_down_while(file: Path) -> None:
@@ -105,8 +105,21 @@ def slow_down_while(file: Path) -> None:
     SiteStep.__call__ = slow_step
 
 
+def report_steps(file: Path) -> None:
+    step = SiteStep.__call__
+
+    def reported_step(*arguments):
+        state, metrics = step(*arguments)
+        file.with_suffix(".new").write_text(str(int(state.step)))
+        file.with_suffix(".new").replace(file)
+        return state, metrics
+
+    SiteStep.__call__ = reported_step
+
+
 if __name__ == "__main__":
-    for flag in [flag for flag in sys.argv if flag.startswith("--slow_while=")]:
-        sys.argv.remove(flag)
-        slow_down_while(Path(flag.partition("=")[2]))
+    for prefix, apply in {"--slow_while=": slow_down_while, "--step_file=": report_steps}.items():
+        for flag in [flag for flag in sys.argv if flag.startswith(prefix)]:
+            sys.argv.remove(flag)
+            apply(Path(flag.removeprefix(prefix)))
     sys.exit(site.main())

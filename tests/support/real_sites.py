@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextlib
 import math
+import re
 import socket
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from unittest import mock
 from ccl_jax.runs.storage import signals
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import identity, site_file
+from ccl_jax.sites.driver import outcomes
 from experiments import site
 from experiments._support import commands, connection_flags, site_flags
 
@@ -86,19 +88,26 @@ def trusting_flags_of(name, data, folder):
     return [*flags_of(name, data, folder), "--trust_peers"]
 
 
+def run_site(flags):
+    """Runs experiments.site without the cost of importing JAX again."""
+    values = commands.FlagValues()
+    connection_flags.define(values)
+    site_flags.define_settings(values, site.SETTINGS)
+    values(["site", *flags])
+    site._run(
+        site_flags.given_settings(values, site.SETTINGS), connection_flags.given(values), None
+    )
+
+
 def run_in_threads(flags_by_site):
-    """Runs experiments.site for each list of flags, without the cost of importing JAX again."""
+    """Calls `run_site` for each list of flags."""
+    map_in_threads(run_site, flags_by_site)
 
-    def run(flags):
-        values = commands.FlagValues()
-        connection_flags.define(values)
-        site_flags.define_settings(values, site.SETTINGS)
-        values(["site", *flags])
-        site._run(
-            site_flags.given_settings(values, site.SETTINGS), connection_flags.given(values), None
-        )
 
-    map_in_threads(run, flags_by_site)
+def forget_calls(sites_file, name):
+    """Lets a site in a thread lose the results in its memory, as a process does that exits."""
+    (entry,) = [x for x in site_file.read(sites_file).entries if x.name == name]
+    outcomes._outcomes.pop(identity.fingerprint(entry.certificate), None)
 
 
 def train(names, data, folder, *flags):
@@ -119,6 +128,13 @@ def exit_codes_in_threads(flags_by_site):
     # A command changes global state, which threads that end in any order would not restore.
     assert commands.guard(run_all) == 0
     return codes
+
+
+def common_difference(errors, sites):
+    """Returns the list of differences in the output of some sites, which must all have the same."""
+    found = re.findall(r"error: The sites differ: (.*?)\. Start all sites", errors)
+    assert len(found) == sites and len(set(found)) == 1, errors
+    return found[0]
 
 
 @contextlib.contextmanager
@@ -149,6 +165,7 @@ class Processes(contextlib.AbstractContextManager):
             self.kill(name)
 
     def start(self, name, flags, prefix=()):
+        flags = [*flags, f"--step_file={self._folder / name}.step"]
         self.run(name, [*prefix, sys.executable, "-m", "tests.support.digits_of_sites", *flags])
 
     def run(self, name, command, cwd=ROOT):
@@ -163,10 +180,9 @@ class Processes(contextlib.AbstractContextManager):
         return (self._folder / f"{name}.log").read_text()
 
     def step(self, name):
-        """The last step in the site's metrics."""
-        with contextlib.suppress(OSError, ValueError, IndexError):
-            return RunDirectory(self._folder / name).read_metrics()[-1]["step"]
-        return 0
+        """The last step that a site from `start` has computed."""
+        file = self._folder / f"{name}.step"
+        return int(file.read_text()) if file.exists() else 0
 
     def wait_until(self, condition, seconds=120):
         deadline = time.monotonic() + seconds

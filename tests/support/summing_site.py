@@ -28,7 +28,7 @@ def kill(*_):
 def main(folder, name, fault=""):
     folder, steps = Path(folder), itertools.count(1)
     if fault == "sending":
-        secure_sums.total_of_all_sites = kill
+        secure_sums.total = kill
     if fault == "storing":
         stored_sums.write = kill
     x = np.float64(array_sites.X[array_sites.SHARDS[array_sites.NAMES.index(name)]])

@@ -38,7 +38,7 @@ def _recorded_model(directory: RunDirectory) -> str:
 
 def is_compared_by_content(config: Config, directory: RunDirectory) -> bool:
     """Whether a stored run can be resumed with a checkpoint of another name but the same content."""
-    if not config.model.startswith(_HUB) or not (directory.path / "config.json").exists():
+    if not config.model.startswith(_HUB) or not directory.settings_file.exists():
         return False
     return bool(_recorded_identity(directory)) and directory.settings()["model"].startswith(_HUB)
 
@@ -73,7 +73,7 @@ def locate(config: Config, directory: RunDirectory) -> Config:
     if _is_folder(config.model) and not Path(folder).is_dir():
         raise ValueError(
             f"{directory.path} needs the pretrained model in {folder}, and that folder does not exist. "
-            f'Restore it, or set "model" in {directory.path / "config.json"} to its new location, '
+            f'Restore it, or set "model" in {directory.settings_file} to its new location, '
             "written as hub:/ABSOLUTE/FOLDER."
         )
     return config
@@ -86,7 +86,7 @@ def check_unchanged(directory: RunDirectory, identity: Mapping[str, str]) -> Non
         raise ValueError(
             f"{directory.path} was trained from {directory.settings()['model']}, whose {what} have "
             f'changed since ({_listed(changes)}). Restore the original files, or set "model" in '
-            f"{directory.path / 'config.json'} to a copy of them (hub:/ABSOLUTE/FOLDER or "
+            f"{directory.settings_file} to a copy of them (hub:/ABSOLUTE/FOLDER or "
             "hub:OWNER/NAME@COMMIT), or retrain."
         )
 

@@ -105,7 +105,7 @@ def as_begun(config: Config, directory: RunDirectory, names: Sequence[str]) -> C
 
     Use it for settings that were not passed, whose defaults may have changed since the run began.
     """
-    if not names or not (directory.path / "config.json").exists():
+    if not names or not directory.settings_file.exists():
         return config
     there = directory.settings()
     if "model" in names:
@@ -115,7 +115,7 @@ def as_begun(config: Config, directory: RunDirectory, names: Sequence[str]) -> C
 
 def more_epochs(directory: RunDirectory, config: Config) -> int:
     """Returns the stored run's number of epochs if `config` extends it, and otherwise 0."""
-    if not (directory.path / "config.json").exists():
+    if not directory.settings_file.exists():
         return 0
     epochs = directory.settings().get("epochs", config.epochs)
     return epochs if config.epochs > epochs else 0

@@ -85,7 +85,7 @@ def build(
 
     facts = _facts(config, problem, data, plan, data.steps_per_epoch)
     # A stored run keeps the choices with which it began.
-    if not (config.resume and (directory.path / "config.json").exists()):
+    if not (config.resume and directory.settings_file.exists()):
         if _workdir.needs_fine_tuning_rate(config) and objects.schedule is None:
             config = config.replace(lr=problem.fine_tuning_rate(config))
         config = _procedure.with_defaults(config, objects, facts)
@@ -164,7 +164,7 @@ def _facts(
         steps,
         tuple(data.partition.sizes.tolist()),
         plan.blocks,
-        # A simulation of sites computes as they do, so that it is equal to the bit on equal devices.
+        # A simulation of sites refuses the methods that real sites cannot run.
         sites=not data.location.shares_models,
         speeds=_speeds.of(config, problem, data.partition),
     )

@@ -10,7 +10,6 @@ from typing import Any, ClassVar
 import numpy as np
 
 from ccl_jax.network import Network
-from ccl_jax.privacy import Mechanism
 from ccl_jax.runs.config import Config
 from ccl_jax.training import ridge
 from ccl_jax.training.evaluation import Evaluation
@@ -22,22 +21,16 @@ class DataLocation:
     Attributes:
       shares_models: Whether models may be sent beyond what the algorithm sends, for diagnostics.
       class_totals: `[classes]` training samples of all agents, if the local data do not show them.
-      repeats_start: Whether an earlier process may have sent its private sums already.
     """
 
     shares_models: ClassVar[bool] = True
     class_totals: np.ndarray | None = None
-    repeats_start: bool = False
 
     def fit_classifier(
         self, features: np.ndarray, labels: np.ndarray, num_classes: int
     ) -> tuple[np.ndarray, np.ndarray]:
         """Returns the `ridge` classifier of all agents, given the samples in this process in order."""
         return ridge.fit(features, labels, num_classes)
-
-    def noise_share(self, mechanism: Mechanism) -> float:
-        """Returns the fraction of the noise's variance that each agent adds to a private sum."""
-        return mechanism.noise_share
 
     def add_private_sums(
         self, by_agent: Mapping[int, Sequence[np.ndarray]], std: float

@@ -24,6 +24,9 @@ from ccl_jax._core import limits
 from ccl_jax.devices import hosts
 from ccl_jax.runs.storage import formats, permissions
 
+SITE_SETTINGS = "site_task.json"
+"""The file in which a real site has its settings, instead of config.json."""
+
 
 class RunDirectory:
     """One run's files."""
@@ -43,6 +46,12 @@ class RunDirectory:
         """Where checkpoints go."""
         return self.path / "checkpoints"
 
+    @property
+    def settings_file(self) -> Path:
+        """The file with the settings, which exists once a run has been created."""
+        of_site = self.path / SITE_SETTINGS
+        return of_site if of_site.exists() else self.path / "config.json"
+
     def below(self) -> list[str]:
         """The runs of several seeds or methods by their places below, as seed-0 or ccl/seed-0."""
         places = ("*/config.json", "*/seed-*/config.json")
@@ -52,19 +61,21 @@ class RunDirectory:
     def settings(
         self, remedy: str = "pass the run directory that training printed"
     ) -> dict[str, Any]:
-        """What config.json says: the settings, and `made_with`; a ValueError if there is no run."""
+        """Returns the stored settings, and `made_with`; a ValueError if there is no run."""
+        name = self.settings_file.name
         try:
-            return formats.settings(self.read_json("config.json"))
+            stored = self.read_json(name)
+            return formats.settings(stored["settings"] if name == SITE_SETTINGS else stored)
         except OSError:
             if below := self.below():
                 remedy = f"it contains the runs {', '.join(below)}; pass the path of one run"
             problem = f"is not a run directory (no config.json): {remedy}"
-        except ValueError as error:
-            problem = f"has a config.json that is damaged or from a later release: {error}"
+        except (ValueError, KeyError) as error:
+            problem = f"has a {name} that is damaged or from a later release: {error}"
         raise ValueError(f"{self.path} {problem}")
 
     def made_with(self) -> dict[str, Any]:
-        """What config.json says that the run was started with."""
+        """What the `settings_file` says that the run was started with."""
         return self.settings().get("made_with", {})
 
     def summary(self) -> dict[str, Any] | None:

@@ -8,14 +8,15 @@ rules. A change to what is stored takes the next number and adds its migration h
 
 import datetime
 import re
-from collections.abc import Iterable, Mapping, Sequence
+import zlib
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
 from ccl_jax import privacy
 
-FORMAT = 12
+FORMAT = 13
 
 PRIVACY_DEFAULTS = {"dp_delta": 1e-5, "dp_unit": "image", "dp_secret": False}
 """The values of the privacy settings that were not passed, up to format 8. Format 9 stores None."""
@@ -27,7 +28,6 @@ _PRIVACY_GAPS = {
 }
 
 Arrays = dict[str, np.ndarray]
-Roster = Sequence[Mapping[str, Any]]
 
 
 def of(settings: Mapping[str, Any]) -> int:
@@ -53,6 +53,14 @@ def separates_all_copies(stored: Mapping[str, Any]) -> bool:
     return of(stored) >= 11
 
 
+def has_own_site_trainer(stored: Mapping[str, Any]) -> bool:
+    """Whether a run of `experiments.site` needs the trainer that images had up to format 12.
+
+    That trainer wrote a config.json at real sites, with the number of the site as `process_id`.
+    """
+    return stored.get("process_id") is not None
+
+
 def task(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Migrates task.json. Up to format 10, the split of a task ignored copies."""
     return {"separates_copies": False, **stored}
@@ -62,6 +70,7 @@ def settings(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Migrates the content of config.json."""
     migrated = {**stored, **implied_settings(stored, stored)}
     migrated.pop("pack_seeds", None)  # It had no effect on a run.
+    migrated.pop("dp_share_scores", None)  # Up to format 12, real sites could send test scores.
     if "made_with" in stored:
         migrated["made_with"] = _made_with(stored)
     if stored.get("dp_epsilon") is None:
@@ -229,24 +238,41 @@ def site_validation(row: Mapping[str, Any], has_plain_loss: bool) -> dict[str, A
     return {"step": row["step"], "sites": sites, "pooled": {}}
 
 
-def outdated_messages(checkpoint: Mapping[str, Any], roster: Roster) -> list[str]:
-    """Names the messages whose form has changed since a site wrote this site.json of a checkpoint.
+def site_checkpoint(stored: Mapping[str, Any], step: int) -> dict[str, Any]:
+    """Returns the notes in the site.json of a site's checkpoint.
 
-    Until format 8, a run kept the messages of the format with which it had begun.
+    Up to format 12, sites saved at different steps and repeated them from stored messages. Equal steps
+    fit together only if all sites had the same partners, so one that has missed any gets its own point.
     """
-    found = checkpoint.get("format", 6)
-    names = ["gradients", "outer gradients"] if found < 8 else []
-    if found < 9 and not divides_means(roster):
-        names += ["checksum", "state", "validation", "consensus model"]
-    return names
+    notes = stored["notes"]
+    if stored.get("format", 6) >= 13:
+        return dict(notes)
+    absences, stop = notes.get("absences", {}), notes.get("stop", {})
+    history = notes.get("group", {}).get("history", [])
+    changes = [x for x in history if x["step"] < step and (x["sites"] or x["links"])]
+    has_gaps = absences.get("missed") or absences.get("skipped")
+    past = [changes, *([absences, notes.get("traffic")] if has_gaps else [])]
+    view = -1 - zlib.crc32(repr(past).encode())
+    dropped = ("unrecorded_links", "sites_with_other_consensus")
+    report = {key: x for key, x in notes.get("report", {}).items() if key not in dropped}
+    return {
+        "run_id": notes.get("run_id"),
+        "point": [] if notes.get("result_from") else [step, view if step else 0],
+        "history": history,
+        "has_common": True,
+        "released": notes.get("released", -1),
+        "planned_steps": stop.get("planned_steps", 0),
+        "stop_at": stop.get("step", 0),
+        "restorations": absences.get("restorations", 0),
+        "traffic": notes.get("traffic", {}),
+        "report": report and {"restored_models": {}, **report},
+        "result_from": notes.get("result_from"),
+    }
 
 
-def divides_means(roster: Roster) -> bool:
-    """Whether sites send a mean in parts, as runs do that began with format 7 or later.
-
-    Methods such as "fedavg" can continue only from their logged means, which therefore keep their form.
-    """
-    return all("format" in entry for entry in roster)
+def salt_of_workdir(entry: Mapping[str, Any]) -> str:
+    """Returns the salt in the HMAC of a site's directory, which entries have only up to format 12."""
+    return entry["salt"] if entry.get("format", 6) < 13 else ""
 
 
 def arrays(found: Arrays, wanted: Mapping[str, Any]) -> Arrays:

@@ -23,7 +23,7 @@ _ENTRIES = (
     *("sweep.json", "flags.json", "comparison.json", "seed-*", "inputs.json", "record.json"),
     *("site.json", "site.log", "site_task.json", "program.json", "failure.json", "sum-*.json"),
     *("scores.json", "validation.jsonl", "early_stopping.jsonl", "model.npz", "best.npz"),
-    *("result", "earlier", "alone", "statistics.json", "schema.toml"),
+    *("result", "earlier", "alone", "statistics.json", "feature_sum.json", "schema.toml"),
 )
 
 # Exports are meant to be shared, so they keep their own mode.

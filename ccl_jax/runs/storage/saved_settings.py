@@ -6,8 +6,7 @@ from typing import Any
 
 from ccl_jax._core.settings import DEVICES, as_given
 from ccl_jax.runs.config import OWN, Config
-from ccl_jax.runs.storage import site_task_file
-from ccl_jax.runs.storage.directory import RunDirectory
+from ccl_jax.runs.storage.directory import SITE_SETTINGS, RunDirectory
 
 SWEEP_FILE = "sweep.json"
 """In a directory of several runs: the settings they share, and the folders of the methods."""
@@ -33,16 +32,15 @@ def stored_settings(workdir: Path, defaults: Config | None = None) -> dict[str, 
         if "" in sweep["methods"] or defaults is None:
             return settings
         return {name: value for name, value in settings.items() if value != getattr(defaults, name)}
-    if holds_site_task(workdir):
-        return _restorable(site_task_file.read(directory).settings)
-    if not (workdir / "config.json").exists():
+    if not holds_run(workdir):
         return {}
     return _restorable(directory.settings())
 
 
-def holds_site_task(workdir: Path) -> bool:
-    """Whether a real site has begun the run of a task in a directory."""
-    return (workdir / "site.json").exists() and site_task_file.exists(RunDirectory(workdir))
+def holds_run(workdir: Path) -> bool:
+    """Whether a run has begun in a directory. A real site stores its settings before that."""
+    has_begun_at_site = (workdir / "site.json").exists() and (workdir / SITE_SETTINGS).exists()
+    return has_begun_at_site or (workdir / "config.json").exists()
 
 
 def read_sweep(workdir: Path) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The files that a real site's run of a task has in addition to those of `train_at_site`.
+"""The files that a run of `experiments.site` at a real site has in addition to those of `train_at_site`.
 
 site_task.json   the settings, and which site this is
 result/          the site's own model and the consensus model, in the form of a checkpoint
@@ -12,12 +12,12 @@ import jax.numpy as jnp
 
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.storage import formats
-from ccl_jax.runs.storage.directory import RunDirectory
+from ccl_jax.runs.storage.directory import SITE_SETTINGS, RunDirectory
 from ccl_jax.training.progress import Progress, Row
 from ccl_jax.training.scorer import Variables
 from ccl_jax.training.state import TrainState
 
-NAME = "site_task.json"
+NAME = SITE_SETTINGS
 RESULT = "result"
 
 
@@ -38,7 +38,7 @@ class SiteTaskFile(NamedTuple):
 
 
 def exists(directory: RunDirectory) -> bool:
-    """Whether a directory holds a real site's run of a task."""
+    """Whether a directory holds the run of a real site."""
     return (directory.path / NAME).exists()
 
 
@@ -64,9 +64,14 @@ def write_models(directory: RunDirectory, own: Variables, consensus: Variables, 
         saved.save(_as_state(both), Progress(step=row["step"], rows=(row,)))
 
 
+def has_models(directory: RunDirectory) -> bool:
+    """Whether the final models have been written."""
+    return bool(Checkpoints(directory.path / RESULT).steps())
+
+
 def check_finished(directory: RunDirectory) -> None:
     """Raises ValueError unless the final models have been written."""
-    if not Checkpoints(directory.path / RESULT).steps():
+    if not has_models(directory):
         raise ValueError(
             f"The run in {directory.path} has not finished. To finish it, repeat this site's command."
         )

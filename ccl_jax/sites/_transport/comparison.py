@@ -9,7 +9,7 @@ from ccl_jax.sites._transport import frames, labels
 # About a thousand times the rounding error of float32.
 _TOLERANCE = 1e-4
 
-_MAX_SHOWN = 6
+_MAX_SHOWN = 30
 _MAX_SHOWN_COLUMNS = 10
 
 _COLUMN_ADVICE = (
@@ -41,32 +41,60 @@ def differences(here: str, own: Mapping[str, Any], there: str, other: Mapping[st
         else:
             shown = frames.printable(repr(other[key]), 200)
             phrases.append(f"{name} is {own[key]!r:.200} {here} and {shown} {there}")
-    if len(phrases) > _MAX_SHOWN:
-        phrases[_MAX_SHOWN:] = [f"and {len(phrases) - _MAX_SHOWN} more"]
-    return "; ".join(phrases)
+    return _joined(phrases)
 
 
-def describe_difference(
-    here: str, own: Mapping[str, Any], there: str, other: Mapping[str, Any]
-) -> str | None:
-    """Returns an error message on the `differences` between two sites, or None if there are none.
+def describe_sites(settings: Mapping[str, Mapping[str, Any]]) -> str | None:
+    """Returns an error message on all differences between the sites' settings; None if there are none.
 
-    Sites run the same code, so a site omits a key only on purpose, for example if it has yet to choose
-    the value. Such keys are not compared.
+    Sites run the same code, so a site omits a key only on purpose, for example if its data have no
+    names for their columns. Each key is compared among the sites that have it.
     """
-    own = {key: value for key, value in own.items() if key in other}
-    # Other columns often cause further differences, such as the shape of the model.
-    for key in [key for key in own if key.startswith(labels.COLUMNS)]:
-        name = key.removeprefix(labels.COLUMNS)
-        if problem := _describe_sent_columns(name, here, own.pop(key), there, other[key]):
-            return problem
-    other = {key: other[key] for key in own}
-    if not (listed := differences(f"at {here}", own, f"at {there}", other)):
-        return None
-    return (
-        f"The sites differ: {listed}. Start all sites with the same settings, code, site file and "
-        "versions."
-    )
+    sites = sorted(settings)
+    phrases: list[str] = []
+    sentences: list[str] = []
+    for key in dict.fromkeys(key for site in sites for key in settings[site]):
+        values = {site: settings[site][key] for site in sites if key in settings[site]}
+        if key.startswith(labels.COLUMNS):
+            name, pairs = (
+                key.removeprefix(labels.COLUMNS),
+                itertools.combinations(values.items(), 2),
+            )
+            problems = (_describe_sent_columns(name, *one, *other) for one, other in pairs)
+            sentences += itertools.islice(filter(None, problems), 1)
+        elif len(parties := _parties(values)) > 1:
+            phrases.append(_describe_parties(labels.of(key), parties))
+    if phrases:
+        sentences.append(
+            f"The sites differ: {_joined(phrases)}. Start all sites with the same settings, code, site "
+            "file and versions."
+        )
+    return frames.printable(" ".join(sentences), 4000) or None
+
+
+def _parties(values: Mapping[str, Any]) -> list[tuple[Any, list[str]]]:
+    """Returns each distinct value with the sites that have it."""
+    parties: list[tuple[Any, list[str]]] = []
+    for site, value in values.items():
+        sites = next((sites for known, sites in parties if _are_equal(known, value)), None)
+        if sites is None:
+            parties.append((value, [site]))
+        else:
+            sites.append(site)
+    return parties
+
+
+def _describe_parties(name: str, parties: Sequence[tuple[Any, list[str]]]) -> str:
+    places = [f"at {', '.join(sites)}" for _, sites in parties]
+    if any(_is_fingerprint(value) for value, _ in parties):
+        return f"{name} is not the same {places[0]} as {' or '.join(places[1:])}"
+    pairs = zip(parties, places, strict=True)
+    return f"{name} is " + " and ".join(f"{value!r:.200} {place}" for (value, _), place in pairs)
+
+
+def _joined(phrases: list[str]) -> str:
+    omitted = len(phrases) - _MAX_SHOWN
+    return "; ".join(phrases[:_MAX_SHOWN] + [f"and {omitted} more"] * (omitted > 0))
 
 
 def describe_columns(

@@ -7,7 +7,6 @@ import contextlib
 import socket
 import ssl
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,30 +24,16 @@ _TIMEOUT_SECONDS = 5
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 
 
-def check(site: Node, seconds: float) -> dict[str, str | None]:
-    """Waits for a handshake with every neighbour, and returns each one's problem, or None.
-
-    `site` must be open, and its process must be a check. The result also has an entry for this site.
-    """
-    process, own = site.process, site.entries[site.site]
-    names = {neighbor: link.name for neighbor, link in process.links.items()}
-    deadline = time.monotonic() + seconds
-    own_problem = _second_process(site)
-    while names.values() - process.verdicts.keys() and time.monotonic() < deadline:
-        time.sleep(0.1)
-    time.sleep(0.5)  # A refusal follows the neighbour's HELLO.
-    problems = {own.name: own_problem}
-    for neighbor, name in names.items():
-        is_answered = name in process.verdicts
-        problems[name] = process.verdicts[name] if is_answered else explain(site, neighbor)
-    return problems
-
-
 def explain(site: Node, neighbor: int) -> str:
     """Returns the likely reason why there is no connection to a neighbour, and the remedy."""
     own, other = site.entries[site.site], site.entries[neighbor]
     if problem := identity.validity_problem(other.name, other.certificate):
         return problem
+    if other.name in site.busy_times:
+        return (
+            f"This site was started twice: {other.name} is already connected to another process with "
+            "the same name. Stop one of them, or check --name."
+        )
     dials = node.dials(site.entries, site.site, neighbor)
     if site.login_error is not None and site.proxy_for(other) is not None:
         return str(site.login_error)
@@ -83,7 +68,7 @@ def check_proxy(site: Node, has_begun: bool = False) -> None:
     """
     if site.proxy is None:
         return
-    dialed = [site.entries[x] for x in site.process.links if node.dials(site.entries, site.site, x)]
+    dialed = [site.entries[x] for x in site.board.links if node.dials(site.entries, site.site, x)]
     if not dialed and not has_begun:
         raise ValueError(
             "--proxy has no effect, because the neighbours dial this site. If it cannot accept "
@@ -108,13 +93,16 @@ def _key_file(key: bytes, certificate: x509.Certificate) -> Iterator[Path]:
         yield path
 
 
-def _second_process(site: Node) -> str | None:
-    """Calls this site's own address. Many routers do not allow that, so no answer is no problem."""
+def second_process(site: Node) -> str | None:
+    """Returns a problem if another process answers at this site's own address.
+
+    Many routers do not allow such a call, so no answer is no problem.
+    """
     own = site.entries[site.site]
     if own.address is None:
         return None
     session = site.dial(own, Link(own.name), _TIMEOUT_SECONDS)
-    if session.peer_instance in (None, site.process.instance):
+    if session.instance in (0, site.board.instance):
         return None
     return (
         f"This site was started twice: another process named {own.name} answers at {own.address}. "

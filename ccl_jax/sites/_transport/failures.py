@@ -3,8 +3,7 @@
 Only a `Refusal` is quoted. The message of any other exception could contain the site's data.
 """
 
-import contextlib
-from collections.abc import Iterator
+import enum
 from typing import NamedTuple
 
 NON_FINITE = "a non-finite value"
@@ -33,35 +32,52 @@ class Refusal(ValueError):
         return ValueError(f"{self} {self.local}".strip())
 
 
-@contextlib.contextmanager
-def refusing() -> Iterator[None]:
-    """Turns the ValueError of a check that reads only settings and the roster into a `Refusal`."""
-    try:
-        yield
-    except ValueError as error:
-        raise Refusal(str(error)) from None
+class StartAgain(ConnectionError):
+    """A site has returned with other data before the run began, so all sites repeat their sums."""
+
+
+class Kind(enum.StrEnum):
+    """What the other sites do about a failure."""
+
+    EXCEPTION = enum.auto()  # A restart can help, so a call that has begun waits for the patience.
+    FINAL = enum.auto()  # They continue without the site if they can, and otherwise leave.
+    REFUSAL = enum.auto()  # They all leave.
+    NEW_DATA = enum.auto()  # They all raise `StartAgain`.
 
 
 class Failure(NamedTuple):
-    """The fields of a FAILED frame.
+    """The reason why a site leaves.
 
     Attributes:
       site: The name of the site at which the failure has occurred.
       message: The error message for the other sites.
-      is_final: Whether a restart of that site cannot help, so nobody should wait for it.
-      is_refusal: Whether all sites stop at once, even if they could continue without that site.
+      kind: What they do about it.
     """
 
     site: str
     message: str
-    is_final: bool
-    is_refusal: bool = False
+    kind: Kind = Kind.FINAL
+
+    def without_return(self) -> "Failure":
+        """Returns the failure as a site passes it on, which has already waited for a restart."""
+        return self._replace(kind=Kind.FINAL) if self.kind is Kind.EXCEPTION else self
+
+    def error(self) -> Exception:
+        """Returns the exception of a site that leaves because of this failure."""
+        types = {Kind.REFUSAL: Refusal, Kind.NEW_DATA: StartAgain}
+        return types.get(self.kind, ConnectionError)(self.message)
+
+
+def of_new_data(site: str) -> Failure:
+    """Returns the failure of a site whose values differ from those in a sum that prepares a run."""
+    message = f"{site} has returned with other data, so the sites prepare the run again."
+    return Failure(site, message, Kind.NEW_DATA)
 
 
 def of_refusal(site: str, reason: str) -> Failure:
     """Returns the failure of a site that refuses to continue. Other options can make it continue."""
     message = f"{site} has refused to continue: {reason}"
-    return Failure(site, message, is_final=False, is_refusal=True)
+    return Failure(site, message, Kind.REFUSAL)
 
 
 def of_exception(site: str, error: BaseException) -> Failure:
@@ -70,7 +86,7 @@ def of_exception(site: str, error: BaseException) -> Failure:
         f"The program at {site} has raised an exception ({type(error).__name__}). Correct the problem "
         "that is reported there, and start the stopped sites again."
     )
-    return Failure(site, message, is_final=False)
+    return Failure(site, message, Kind.EXCEPTION)
 
 
 def of_divergence(site: str) -> Failure:
@@ -78,7 +94,7 @@ def of_divergence(site: str) -> Failure:
     message = (
         f"Training at {site} has produced {NON_FINITE} or an exploding loss. {_DIVERGENCE_ADVICE}"
     )
-    return Failure(site, message, is_final=True)
+    return Failure(site, message)
 
 
 def of_invalid_message(site: str, problem: str) -> Failure:
@@ -89,16 +105,7 @@ def of_invalid_message(site: str, problem: str) -> Failure:
             "Check that all sites use the same version, and start the stopped sites again. If the error "
             "recurs, start all sites with a new --workdir."
         )
-    return Failure(site, f"{site} sent {problem}. {advice}", is_final=True)
-
-
-def of_moving_on(site: str) -> Failure:
-    """Returns the failure of a site that is in a later call, and has no result of this one."""
-    message = (
-        f"{site} has left this run or sum, and its program has continued with a later call. See its "
-        "site.log for the cause. To try again, repeat this call at all sites."
-    )
-    return Failure(site, message, is_final=True)
+    return Failure(site, f"{site} sent {problem}. {advice}")
 
 
 def of_absence(site: str) -> Failure:
@@ -108,4 +115,4 @@ def of_absence(site: str) -> Failure:
         f"Restart the program at {site}, and then at the stopped sites. To continue without {site}, "
         "remove it from the site file, and pass a new --workdir at every site."
     )
-    return Failure(site, message, is_final=False)
+    return Failure(site, message)

@@ -7,6 +7,7 @@ takes them from its own format, and therefore never allocates more memory than i
 import dataclasses
 import functools
 import math
+import zlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -130,6 +131,30 @@ class Arrays:
 
 def _size_of(specs: Sequence[Spec]) -> int:
     return sum(spec.nbytes for spec in specs)
+
+
+@dataclasses.dataclass(frozen=True)
+class Deflated:
+    """Uncompressed `Arrays`, most of whose bytes are 0."""
+
+    arrays: Arrays
+
+    @property
+    def layout(self) -> str:
+        return f"deflated {self.arrays.layout}"
+
+    def accepts_length(self, length: int) -> bool:
+        return length <= 2 * _size_of(self.arrays.specs) + 100
+
+    def encode(self, value: Sequence[np.ndarray]) -> bytes:
+        return zlib.compress(bytes(self.arrays.encode(value)))
+
+    def decode(self, payload: Buffer) -> list[np.ndarray] | None:
+        size = _size_of(self.arrays.specs)
+        try:  # The limit prevents a decompression bomb.
+            return self.arrays.decode(zlib.decompressobj().decompress(payload, size + 1))
+        except zlib.error:
+            raise Refused("damaged arrays") from None
 
 
 @dataclasses.dataclass(frozen=True)

@@ -11,6 +11,7 @@ _LABELS = {
     "algorithm_name": "the algorithm",
     "colluders": "the number of colluders that shared noise allows for",
     "graph": "the graph",
+    "links": "the list of links between the sites",
     "batch_form": "the form of a batch",
     "shared_names": "the list of shared values",
     "has_validation": "the use of validation",

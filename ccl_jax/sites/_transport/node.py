@@ -23,13 +23,14 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import grpc
 
 from ccl_jax.sites._transport import identity, site_file
-from ccl_jax.sites._transport.frames import MAX_FRAME_BYTES, Kind, Refused
+from ccl_jax.sites._transport.board import Board
+from ccl_jax.sites._transport.frames import MAX_FRAME_BYTES, Refused
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.proxy import LoginError, Proxy
-from ccl_jax.sites._transport.session import BEAT_SECONDS, Process, Session
+from ccl_jax.sites._transport.session import BEAT_SECONDS, Log, Session
 from ccl_jax.sites._transport.site_file import Entry
 
-_SERVICE, _METHOD = "ccl_jax.Sites1", "Link"
+_SERVICE, _METHOD = "ccl_jax.Sites2", "Link"
 
 _REDIAL_SECONDS = 1.0
 
@@ -68,13 +69,15 @@ class Node(contextlib.AbstractContextManager["Node"]):
       entries: All sites.
       site: The number of this site.
       key: Its private key in PEM format.
-      process: Its state, with a link for each neighbour.
+      board: Its board, with a link for each neighbour.
+      log: Receives the notes on connections.
       listen: The HOST:PORT to listen on. The default is the port of its address, on all interfaces.
       proxy: The proxy through which it dials. Proxies in environment variables are ignored.
 
     Attributes:
       login_error: Set once the proxy has rejected the login, which is then never repeated.
-      used_links: The links of all connections so far, including those of earlier calls.
+      busy_times: By neighbour, the first and the last `time.monotonic` at which it has refused this
+        process, because it is connected to another one of this site.
 
     Raises:
       ValueError: If neither end of an edge has an address, if TLS cannot tell two certificates apart,
@@ -86,20 +89,20 @@ class Node(contextlib.AbstractContextManager["Node"]):
         entries: Sequence[Entry],
         site: int,
         key: bytes,
-        process: Process,
+        board: Board,
+        log: Log,
         listen: str | None = None,
         proxy: Proxy | None = None,
     ) -> None:
-        self.entries, self.site, self.key, self.process = entries, site, key, process
-        self._listen, self.proxy = listen, proxy
+        self.entries, self.site, self.key, self.board = entries, site, key, board
+        self._log, self._listen, self.proxy = log, listen, proxy
         self.login_error: LoginError | None = None
-        self.used_links: set[Link] = set()
+        self.busy_times: dict[str, tuple[float, float]] = {}
         self._server: grpc.Server | None = None
         self._is_closing = threading.Event()
         self._sessions: set[Session] = set()
-        self._stand_ins: dict[str, Process] = {}
         self._channels: set[grpc.Channel] = set()
-        for neighbor in process.links:
+        for neighbor in board.links:
             if entries[site].address is None and entries[neighbor].address is None:
                 raise ValueError(
                     f"The neighbours {entries[site].name} and {entries[neighbor].name} both have no "
@@ -112,7 +115,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
     def __enter__(self) -> Self:
         if self.entries[self.site].address is not None:
             self._server = self._serve()
-        for neighbor in self.process.links:
+        for neighbor in self.board.links:
             if dials(self.entries, self.site, neighbor):
                 threading.Thread(target=self._keep_dialing, args=(neighbor,), daemon=True).start()
         return self
@@ -121,8 +124,6 @@ class Node(contextlib.AbstractContextManager["Node"]):
         self._is_closing.set()
         sessions = list(self._sessions)
         for session in sessions:
-            if error is not None and session in self.process.connections():
-                session.send(Kind.BYE, signal=getattr(error, "signal", 0))
             session.end()
         deadline = time.monotonic() + 3  # For the last control frames.
         for session in sessions:
@@ -132,26 +133,6 @@ class Node(contextlib.AbstractContextManager["Node"]):
         if self._server is not None:
             # A write to a dead connection cannot be cancelled, and ends only with its socket.
             self._server.stop(grace=1).wait(timeout=5)
-
-    @property
-    def is_closing(self) -> bool:
-        """Whether the context has ended, or is ending."""
-        return self._is_closing.is_set()
-
-    @contextlib.contextmanager
-    def answering_as(self, process: Process, neighbor: str) -> Iterator[None]:
-        """Lets the process of an earlier call answer the next connections to one neighbour."""
-        process.links = {k: link for k, link in process.links.items() if link.name == neighbor}
-        if not process.links:
-            raise ValueError(f"{neighbor} was not a neighbour in that call.")
-        self._stand_ins[neighbor] = process
-        try:
-            yield
-        finally:
-            del self._stand_ins[neighbor]
-            for session in list(self._sessions):
-                if session.process is process:
-                    session.end()
 
     def proxy_for(self, entry: Entry) -> Proxy | None:
         """Returns the proxy through which a site is dialled, or None if it is dialled directly."""
@@ -174,19 +155,19 @@ class Node(contextlib.AbstractContextManager["Node"]):
             method = channel.stream_stream(f"/{_SERVICE}/{_METHOD}")
             with contextlib.suppress(ValueError):  # The channel was closed by `__exit__`.
                 call = method(session.outgoing(), timeout=timeout_seconds)
-                self._read(session, call, call.cancel)
+                self._read(session, link, call, call.cancel)
             self._channels.discard(channel)
         return session
 
     def _keep_dialing(self, neighbor: int) -> None:
         entry = self.entries[neighbor]
         while not self._is_closing.is_set() and not (self.login_error and self.proxy_for(entry)):
-            self.dial(entry, self.process.links[neighbor])
+            self.dial(entry, self.board.links[neighbor])
             self._is_closing.wait(_REDIAL_SECONDS)
 
     def _trusted(self) -> list[Entry]:
         # A site accepts its own certificate, so that a check can find a second process with its name.
-        return [self.entries[site] for site in (self.site, *self.process.links)]
+        return [self.entries[site] for site in (self.site, *self.board.links)]
 
     def _serve(self) -> grpc.Server:
         own, trusted = self.entries[self.site], self._trusted()
@@ -222,7 +203,7 @@ class Node(contextlib.AbstractContextManager["Node"]):
         # TLS also accepts any certificate that was signed with the key of a trusted one.
         callers = [entry for entry in self._trusted() if entry.certificate == certificate]
         if not callers:
-            self.process.warn(
+            self._log.warn(
                 "warning: Refused a caller whose certificate is not in the site file "
                 f"(fingerprint {identity.fingerprint(certificate)})."
             )
@@ -230,41 +211,43 @@ class Node(contextlib.AbstractContextManager["Node"]):
                 grpc.StatusCode.PERMISSION_DENIED, "The certificate is not in the site file."
             )
         caller = self.entries.index(callers[0])
-        link = self.process.links.get(caller) or Link(callers[0].name)
+        link = self.board.links.get(caller) or Link(callers[0].name)
         session = self._new_session(link, callers[0], urllib.parse.unquote(context.peer()))
         if not context.add_callback(session.close):
             session.close()
-        arguments = (session, frames, context.cancel)
+        arguments = (session, link, frames, context.cancel)
         threading.Thread(target=self._read, args=arguments, daemon=True).start()
         yield from session.outgoing()
 
     def _new_session(self, link: Link, entry: Entry, address: str) -> Session:
         peer = f"{address}, fingerprint {identity.fingerprint(entry.certificate)}"
-        process = self._stand_ins.get(entry.name, self.process)
-        if process is not self.process:
-            (link,) = process.links.values()
-        self.used_links.add(link)
-        session = Session(process, link, peer)
+        session = Session(self.board, link, self._log, peer)
         self._sessions.add(session)
-        if self.is_closing or process is not self._stand_ins.get(entry.name, self.process):
+        if self._is_closing.is_set():
             session.end()
         return session
 
-    def _read(self, session: Session, frames: Iterable[bytes], cancel: Callable[[], Any]) -> None:
+    def _read(
+        self, session: Session, link: Link, frames: Iterable[bytes], cancel: Callable[[], Any]
+    ) -> None:
         threading.Thread(target=_watch, args=(session, cancel), daemon=True).start()
         try:
             for frame in frames:
                 session.handle(frame)
+                if self.busy_times and session.is_accepted:
+                    self.busy_times.pop(link.name, None)
         except grpc.RpcError as error:
             details = (error.details() or "") if isinstance(error, grpc.Call) else ""
             if "larger than max" in details:
                 session.reject(Refused(f"a frame above the limit of {MAX_FRAME_BYTES:,} bytes"))
             elif self.proxy is not None and "proxy returned response code 407" in details:
                 self.login_error = self.proxy.login_error()
-                self.process.failure = ValueError(str(self.login_error))
         finally:
             session.close()
             self._sessions.discard(session)
+            if session.is_duplicate:
+                now = time.monotonic()
+                self.busy_times[link.name] = (self.busy_times.get(link.name, (now,))[0], now)
 
 
 def _watch(session: Session, cancel: Callable[[], Any]) -> None:

@@ -15,12 +15,12 @@ class Outages:
     """
 
     def __init__(self) -> None:
-        self.instance: str | None = None
+        self.instance: int | None = None
         self._down_since: float | None = time.monotonic()
         self._first_down_at: float | None = self._down_since
         self._earlier_seconds = 0.0
 
-    def connect(self, instance: str) -> None:
+    def connect(self, instance: int) -> None:
         """Ends an outage."""
         now = time.monotonic()
         if instance != self.instance and self._first_down_at is not None:
@@ -40,6 +40,11 @@ class Outages:
         if self._down_since is not None:
             self._down_since = time.monotonic()
         self._first_down_at, self._earlier_seconds = self._down_since, 0.0
+
+    @property
+    def seconds_since_first(self) -> float:
+        """The time since the first outage began, even if the neighbour is connected again."""
+        return 0.0 if self._first_down_at is None else time.monotonic() - self._first_down_at
 
     def exceed(self, seconds: float) -> bool:
         """Whether the neighbour is away now, and has been away for more than `seconds` in total."""

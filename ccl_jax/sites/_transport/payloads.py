@@ -3,7 +3,6 @@
 import bisect
 import itertools
 import weakref
-import zlib
 from collections.abc import Iterable
 
 import numpy as np
@@ -49,14 +48,6 @@ def between(payload: Payload, start: int, stop: int) -> list[memoryview]:
     if isinstance(payload, Parts):
         return payload.between(start, stop)
     return [memoryview(payload)[start:stop]]
-
-
-def crc(payload: Payload, length: int) -> int:
-    """Returns the CRC-32 of the first `length` bytes."""
-    value = 0
-    for piece in between(payload, 0, length):
-        value = zlib.crc32(piece, value)
-    return value
 
 
 def allocate(length: int) -> memoryview:

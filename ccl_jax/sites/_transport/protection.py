@@ -1,6 +1,6 @@
 """The gate for outgoing messages: without consent, only public and private ones pass.
 
-Control frames need no declaration. Their fixed fields hold settings, progress and the roster.
+The `board` needs no declaration. Its rows hold settings, progress and the roster.
 """
 
 import enum

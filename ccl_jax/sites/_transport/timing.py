@@ -1,4 +1,4 @@
-"""Measures a link, and collects the times that the sites report. Training never depends on either.
+"""Measures a link, and describes the times that a site reports. Training never depends on either.
 
 In some steps, a PING frame follows each message. The neighbour's connection thread
 answers with a PONG, even while that site computes. This separates a slow link from a slow neighbour, and
@@ -9,7 +9,7 @@ import collections
 import dataclasses
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
 from ccl_jax.sites._transport import frames
@@ -63,7 +63,7 @@ class LinkTimer:
         self._step: int | None = None
         self._is_due = False
         self._steps_with_messages = self._next_sample_step = 0
-        self._bytes_by_name: collections.Counter[int] = collections.Counter()
+        self._bytes_by_name: collections.Counter[str] = collections.Counter()
         self._largest_of_steps = collections.deque([0], maxlen=2)
         self._began_at: float | None = None
         self._paused_at: float | None = None
@@ -75,8 +75,8 @@ class LinkTimer:
         self._pings.clear()
         self._began_at = None
 
-    def begin_message(self, step: int, name: int, size: int) -> None:
-        """Records that a message starts to leave; `name` is the checksum of its name."""
+    def begin_message(self, step: int, name: str, size: int) -> None:
+        """Records that a message starts to leave."""
         now, largest = time.monotonic(), self._largest_of_steps
         if step != self._step:
             self._step, self._sample = step, None
@@ -132,7 +132,7 @@ class LinkTimer:
             return LinkReport()
         seconds_per_byte = sum(x.seconds for x in samples) / sum(x.size for x in samples)
         all_bytes = self._bytes_by_name.total()
-        step_bytes = sum(self._bytes_by_name[frames.Label.of(x, "").name] for x in set(step_names))
+        step_bytes = sum(self._bytes_by_name[name] for name in set(step_names))
         seconds = (
             all_bytes * seconds_per_byte,
             min(steps, self._steps_with_messages) * self._round_trip_seconds / 2,
@@ -142,11 +142,10 @@ class LinkTimer:
 
 
 class Report(NamedTuple):
-    """The fields of a TIMES frame. Times are mean seconds per step since the site's process started.
+    """The times of a site, as mean seconds per step since its process started.
 
     Attributes:
       site: The name of the site.
-      step: The number of steps done.
       batch_size: The length of its batches.
       reading: The time for which a step has waited for its batch.
       computing: The time of the training step, without waiting for messages.
@@ -156,7 +155,6 @@ class Report(NamedTuple):
     """
 
     site: str
-    step: int
     batch_size: int
     reading: float
     computing: float
@@ -170,32 +168,19 @@ class Report(NamedTuple):
         return self.reading + self.computing + self.other
 
 
-class Reports:
-    """The latest `Report` of each of the sites with these names."""
-
-    def __init__(self, names: Iterable[str] = ()) -> None:
-        self._names = set(names)
-        self._latest: dict[str, tuple[float, Report]] = {}
-
-    def add(self, report: Report) -> bool:
-        """Records a report, and returns whether it is new. Raises `Refused` if it is invalid."""
-        is_valid = (
-            self._names >= {report.site, *report.links}
-            and 0 < report.batch_size < 2**31
-            and _are_seconds([report.reading, report.computing, report.other, report.blocked], 4)
-            and all(_are_seconds(seconds, 3) for seconds in report.links.values())
-        )
-        if not is_valid:
-            raise frames.Refused("a TIMES frame with invalid values")
-        is_new = report.site not in self._latest or report.step > self._latest[report.site][1].step
-        if is_new:
-            self._latest[report.site] = (time.monotonic(), report)
-        return is_new
-
-    def since(self, moment: float) -> list[Report]:
-        """Returns the reports that have arrived since a `time.monotonic`, in the order of the names."""
-        latest = list(self._latest.values())
-        return sorted(report for arrived_at, report in latest if arrived_at >= moment)
+def read_report(fields: Any, names: Collection[str]) -> Report | None:
+    """Returns the report that one of the sites with these names has sent; None if it is invalid."""
+    types = dict(zip(Report._fields, (str, int, float, float, float, float, dict), strict=True))
+    if not frames.has_fields(fields, types):
+        return None
+    report = Report(**fields)
+    is_valid = (
+        all(name in names for name in (report.site, *report.links))
+        and 0 < report.batch_size < 2**31
+        and _are_seconds([report.reading, report.computing, report.other, report.blocked], 4)
+        and all(_are_seconds(seconds, 3) for seconds in report.links.values())
+    )
+    return report if is_valid else None
 
 
 def _are_seconds(values: Any, count: int) -> bool:

@@ -127,7 +127,7 @@ def graph(topology: Topology, subject: str, connection: Connection) -> nx.Graph:
             f"The site file specifies the graph {name}, but {subject} has other edges. Use "
             f"ccl_jax.graphs.make({name!r}, {count}), or remove the graph from the site file."
         )
-    return graph_of_sites(topology, np.arange(count))
+    return graph_of_sites(topology)
 
 
 def shared_values(shared: Any) -> dict[str, Any]:
@@ -200,7 +200,10 @@ def check_steps(directory: RunDirectory, steps: int) -> None:
     """Raises ValueError if the run in a directory can no longer end after so many steps."""
     saved = SiteCheckpoints(directory.checkpoints)
     done = max(saved.steps(), default=0)
-    if done > steps or (done == steps and not saved.has_result(steps)):
+    is_last = done == steps and (
+        saved.has_result(done) or saved.read_notes(done).planned_steps == done
+    )
+    if done >= steps and not is_last:
         raise ValueError(
             f"steps is {steps}, but {directory.path} has already taken {done}. Pass at least "
             f"{done + 1} steps, or a new workdir at every site."

@@ -15,7 +15,6 @@ from ccl_jax._core.batch import Batch
 from ccl_jax.data import feeds, site_batches
 from ccl_jax.data.examples import Reader
 from ccl_jax.privacy import Guarantee, Mechanism
-from ccl_jax.sites._transport import frames
 from ccl_jax.sites.arrays import _columns, _reading
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.disclosure import Disclosure
@@ -26,15 +25,6 @@ RANDOM_DIGEST = hashlib.sha256(b"random").hexdigest()
 """Replaces the digest of values that differ each time they are read."""
 
 _ROWS_PER_READ = 64
-
-FACT_NAMES = {"examples": "the number of examples", "colluders": "the choice of shared noise"}
-
-
-def is_valid_facts(facts: Any) -> bool:
-    """Whether a value from another site could be the `facts` of its `SiteData`."""
-    optional = {"colluders": int} if isinstance(facts, dict) and "colluders" in facts else {}
-    has_fields = frames.has_fields(facts, {"agents": int, "examples": int, **optional})
-    return has_fields and 0 < facts["examples"] < 2**31
 
 
 class Scan(NamedTuple):
@@ -77,6 +67,7 @@ class OrderedData(NamedTuple):
       guarantee: The statement of a private task.
       settings: Further values that must be equal at all sites of a new run.
       flags: The flags that connect the site, which are saved for --resume.
+      digest: Replaces the SHA-256 of the examples, if these are computed from other data.
     """
 
     examples: Reader
@@ -87,6 +78,7 @@ class OrderedData(NamedTuple):
     guarantee: Guarantee | None = None
     settings: Mapping[str, Any] = {}
     flags: Mapping[str, Any] = {}
+    digest: str = ""
 
 
 class SiteData:
@@ -155,7 +147,7 @@ class SiteData:
         self._groups, self._privacy = groups, privacy
         self._batch_size, self._seed = batch_size, seed
         # The size of a private dataset is secret, and its batches do not depend on other sites.
-        self.facts = {"agents": 1, "examples": int(privacy.dataset_size) if privacy else self._size}
+        self.facts = {"examples": int(privacy.dataset_size) if privacy else self._size}
         if privacy and privacy.colluders:  # The roster outlasts this site's directory.
             self.facts["colluders"] = int(privacy.colluders)
         self.example = self.own_example = self._batch_function([self._size], 0, batch_size)(0)
@@ -169,6 +161,8 @@ class SiteData:
             batching.warn_about_ignored_labels(labels, self.examples.weights)
         numbered_groups = None if groups is None else np.unique(groups, return_inverse=True)[1]
         self.scan = _scan("data", self.examples, numbered_groups)
+        if self._ordered is not None and self._ordered.digest:
+            self.scan = self.scan._replace(digest=self._ordered.digest)
         self.digest, self.columns = self.scan.digest, _columns.of_data(data)
 
     def resize(self, site_batch_size: int) -> None:

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from ccl_jax.sites.driver.task import PyTree
+PyTree = Any
 
 
 class Placement:

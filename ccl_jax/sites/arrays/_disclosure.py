@@ -60,7 +60,7 @@ def of_run(
     taken, most = dataclasses.replace(mechanism, steps=steps), _most_copies(mechanism, data)
     terms = privacy.Terms.of_task(mechanism.group_size is not None, _ASSUMPTION, copies=most)
     stated = privacy.guarantee(taken, taken.epsilon(), terms)
-    if stored_sums.texts(directory, with_exact=True):
+    if stored_sums.origins(directory):
         stated = privacy.not_private(stated, privacy.EXACT_SUMS)
         sent = sent._replace(
             remedy="replace sum_over_sites by public constants, in a new --workdir"

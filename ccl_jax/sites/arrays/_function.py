@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import jax
-import numpy as np
 
 from ccl_jax import algorithms
 from ccl_jax._core import messages, ranges
@@ -29,23 +28,26 @@ from ccl_jax.sites.arrays import (
 from ccl_jax.sites.arrays._devices import Placement
 from ccl_jax.sites.arrays._program import UserProgram
 from ccl_jax.sites.arrays._result import SiteResult
+from ccl_jax.sites.arrays._run import Run
+from ccl_jax.sites.arrays._task import Summary
 from ccl_jax.sites.driver import (
     absences,
     earlier_results,
-    history,
     run_identity,
     step_times,
+    summing,
 )
+from ccl_jax.sites.driver.call import Call
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection, from_site_file
 from ccl_jax.sites.driver.disclosure import Disclosure
-from ccl_jax.sites.driver.life import Site
 from ccl_jax.sites.driver.site_log import SiteLog
 from ccl_jax.sites.driver.step.routing import graph_of_sites
-from ccl_jax.sites.driver.task import PyTree, Summary
 from ccl_jax.training.library import step_parts
 from ccl_jax.training.state import TrainState
 from ccl_jax.training.step_metrics import StepMetrics
+
+PyTree = Any
 
 _SPELLINGS = {
     **messages.LIBRARY_SPELLINGS,
@@ -149,7 +151,8 @@ def train_at_site(
         `patience` seconds. It must be a majority, and requires exact averages or a gossip method that
         tolerates dropped messages. By default, all sites are required.
       serve: At a finished site, whether to offer the result to a neighbour that missed the end.
-      checkpoint_every: The number of steps between checkpoints, or 0 to save by time only.
+      checkpoint_every: The number of steps between checkpoints, or 0 to save by time only. If sites
+        must save the same steps, the smallest number applies, in whole rounds of "diloco".
       checkpoint_minutes: The minutes between checkpoints, or 0 to disable the timer. A private run
         saves after every step.
       progress: Whether to show the progress on stderr.
@@ -173,8 +176,8 @@ def train_at_site(
       site_batch_size: The number of examples that this site computes at once, in training and in
         validation, if it is slower than the others. It trains on a random subset of each batch, with the
         same expected gradient. A warning reports a loss or an algorithm for which that does not keep the
-        objective. The size can change when the run resumes, if the method can continue without a lost
-        site. A private step does not support it. With "auto", the sites time their steps before a new
+        objective. The size can change when the run resumes. A private step does not support it.
+        With "auto", the sites time their steps before a new
         run begins, and this site takes a smaller training batch if it is slow. It keeps the whole batch
         if the step is private, or if a smaller one would change the objective. With uncompressed
         "tree-all-reduce", a slow site may also receive the updated model from a neighbour. The optimizer
@@ -288,6 +291,7 @@ def train_at_site(
     stored = _description.read(directory)
     obstacles = _disclosure.obstacles_to_masks(parts, connection, stored)
     parts = parts.with_masks(not obstacles)
+    connection = dataclasses.replace(connection, secure_sums=not obstacles)
     sent, guarantee = _disclosure.of_run(parts, obstacles, steps, own_data, validating, directory)
     options = _task.Options(
         steps, checkpoint_every, checkpoint_minutes, on_step, progress, validating, guarantee
@@ -318,7 +322,6 @@ def train_at_site(
             with directory.lock():
                 if stored is None:
                     _check_values(program, own_data, options, SiteLog(directory.path))
-                call = history.Call(connection, directory, history.name_of_run(steps))
                 summary, final_state = _run(
                     program,
                     description,
@@ -327,7 +330,7 @@ def train_at_site(
                     options,
                     connection,
                     sent,
-                    call,
+                    directory,
                     serve,
                 )
         except Stopped as stopped:
@@ -335,6 +338,8 @@ def train_at_site(
             raise
         directory = earlier_results.directory_of(directory, steps)
         result = _task.read(program, directory, summary, final_state)
+        if privacy is not None:
+            _task.check_private_loss(program, directory)
     if progress and (times := step_times.describe(summary)):
         SiteLog(None).note(times)
     if progress or not summary["complete"]:
@@ -360,12 +365,12 @@ def _run(
     options: _task.Options,
     connection: Connection,
     disclosure: Disclosure,
-    call: history.Call,
+    workdir: RunDirectory,
     serves: bool,
 ) -> tuple[Summary, TrainState | None]:
     """Trains, resumes or serves a run. Returns its summary, and its final state if that is in memory."""
-    network, log = program.program.network, SiteLog(call.directory.path)
-    directory = earlier_results.directory_of(call.directory, options.steps)
+    network, log = program.program.network, SiteLog(workdir.path)
+    directory = earlier_results.directory_of(workdir, options.steps)
     record, summary, change = None, None, None
     if (stored := _description.read(directory)) is not None:
         summary, extended_at = _earlier_end(directory, options.steps)
@@ -376,52 +381,48 @@ def _run(
         _checks.check_steps(directory, options.steps)
         if extended_at is not None and not serves:
             _checks.check_extension(program, extended_at, options.steps)
-        record = run_identity.resumed_record(directory, connection, _data.is_valid_facts)
+        record = run_identity.resumed_record(directory, connection)
     digest = data.digest if record is None else data.scan.continuing(record.data_digest)
     validation = (options.validation.data.digest or "empty") if options.validation else ""
-    own = run_identity.OwnData(digest, data.facts, _data.FACT_NAMES, connection, (), validation)
+    own = run_identity.OwnData(digest, data.facts, connection, workdir, validation)
     if record is not None and not serves:
         own.check_resumed(record)
     settings = description["versions"] | {"steps": options.steps} | description["settings"]
     if record is None:  # A run that has begun verifies its data and its step instead.
         settings = {**data.settings, **settings}
-    site = Site(
-        connection,
-        directory,
-        log,
-        graph=graph_of_sites(network.topology, np.arange(network.topology.agents)),
-        settings=settings | description["computations"] | dict(columns),
-        record=record,
-        is_valid_facts=_data.is_valid_facts,
-        has_common_state=program.has_common_state,
-        disclosure=disclosure,
-        call=call,
-    )
+    settings |= description["computations"] | dict(columns) | summing.settings_of_stored(workdir)
+    settings["secure_sums"] = connection.secure_sums
+    if summary is not None:  # Handing on the result of a finished run costs no privacy.
+        disclosure = disclosure._replace(spending=None)
+    graph, name = graph_of_sites(network.topology), f"run of {options.steps} steps"
+    roster = record.roster if record else ()
+    call = Call(connection, workdir.path, log, graph, name, settings, own, disclosure, roster)
+    summing.offer_stored(call, workdir)
+    run = Run(call, workdir, options.steps, record)
+
+    def record_change() -> None:
+        """A learning rate that another site refuses must not become part of the run."""
+        if stored is not None and change is not None:
+            changes = [*stored.get("changes", []), change]
+            directory.write_json(_description.PROGRAM_FILE, description | {"changes": changes})
+            listed = ", ".join(map(labels.of, changed))
+            log.note(f"Extending the run after step {change['step']}. Changed: {listed}.")
+
     with log.recording_errors():
         if serves:
-            site.serve(summary)
-            return directory.read_json("summary.json"), None
+            return run.serve(summary), None
         if summary is not None:
             log.note(f"The joint training in {directory.path} has already finished.")
-            return site.finish_again(summary), None
+            return run.finish_again(summary), None
         with _garbage.collecting_rarely():
             task = _task.ArrayTask(
-                program, data, options, connection.names, site.neighbors, directory, log
+                program, data, options, connection.names, run.group, directory, log
             )
-        task.shared |= columns  # The handshake compares only neighbours, which may have no names.
         if record is None:
             directory.write_json(_description.PROGRAM_FILE, description)
         if (shorter := directory.summary()) is not None:
             earlier_results.keep(directory, shorter, options.steps)
-        with site.joined(own, task.for_sites):
-            if stored is not None and change is not None:
-                # Local steps must not use a learning rate that the neighbours then refuse.
-                site.wait_for_agreement()
-                changes = [*stored.get("changes", []), change]
-                directory.write_json(_description.PROGRAM_FILE, description | {"changes": changes})
-                listed = ", ".join(map(labels.of, changed))
-                log.note(f"Extending the run after step {change['step']}. Changed: {listed}.")
-            return site.train(task), task.final_state
+        return run.train(task, record_change), run.final_state
 
 
 def _earlier_end(directory: RunDirectory, steps: int) -> tuple[Summary | None, int | None]:

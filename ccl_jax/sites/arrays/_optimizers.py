@@ -9,9 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from ccl_jax.sites.driver.task import PyTree
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.state import TrainState
+
+PyTree = Any
 
 # The number of steps at which the schedule inside an optimizer is evaluated.
 _PROBED_STEPS = 8

@@ -14,13 +14,14 @@ from ccl_jax.sites.arrays._result import from_plain, to_plain
 from ccl_jax.sites.driver import recovery
 from ccl_jax.sites.driver.step.round import SiteNetwork
 from ccl_jax.sites.driver.step.site_step import Program
-from ccl_jax.sites.driver.task import PyTree
 from ccl_jax.training import evaluated_weights
 from ccl_jax.training.library import step_parts, subsampled_loss
 from ccl_jax.training.library.parameters import Layout
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.state import TrainState
 from ccl_jax.training.step_metrics import StepMetrics
+
+PyTree = Any
 
 
 class Model(NamedTuple):
@@ -94,7 +95,7 @@ class UserProgram:
         self.program = Program(
             self._step,
             parts.network_on(sites=True),
-            (self.frozen, np.int32(steps - 1)),
+            (self.frozen, self._replicated(parts.constants), np.int32(steps - 1)),
             self.batch,
             self.placement.sharding_of if self.placement.mesh else None,
             # Programs that pass a whole state may keep any reference to later states.
@@ -140,6 +141,14 @@ class UserProgram:
             return self.has_common_state and not evaluated_weights.is_schedule_free(optimizer)
         return self.has_common_state
 
+    @property
+    def has_equal_model_states(self) -> bool:
+        """Whether all sites begin with the same model state. Only `init` can give each its own."""
+        if isinstance(self.initial, Model):
+            return True
+        leaves = jax.device_get(jax.tree.leaves(to_plain(self.initial.model_state)))
+        return all(x.tobytes() == np.broadcast_to(x[:1], x.shape).tobytes() for x in leaves)
+
     @functools.cached_property
     def frozen_digests(self) -> dict[str, str]:
         """The exact checksum of each frozen parameter, by its name in a model file."""
@@ -176,13 +185,13 @@ class UserProgram:
     def _step(
         self, network: Network, state: TrainState, constants: PyTree, batch: Any
     ) -> tuple[TrainState, StepMetrics]:
-        frozen, final_step = constants
+        frozen, of_model, final_step = constants
         if self.has_common_state and network.local_steps > 1:
             assert isinstance(network, SiteNetwork)
             network.final_step = final_step
         inputs, labels, mask = self.placement.divide(batch[:3])
         batch = batch._replace(inputs=inputs, labels=labels, mask=mask)
-        state, metrics = self.parts.step_on(
+        state, metrics = self.parts.with_constants(of_model).step_on(
             network, 1, self.layout, self._for_algorithm(state), frozen, batch
         )
         return self._constrained(_for_driver(state)), metrics
@@ -206,6 +215,9 @@ class UserProgram:
 
     def _placed(self, model: Model) -> Model:
         return jax.device_put(model, Model(self.placement.params, self.placement.sharding_of(())))
+
+    def _replicated(self, tree: PyTree) -> PyTree:
+        return jax.device_put(tree, self.placement.sharding_of(()))
 
     def _with_shardings(self, shapes: TrainState) -> TrainState:
         def place(x: Any, sharding: Any) -> jax.ShapeDtypeStruct:

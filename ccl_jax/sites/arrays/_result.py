@@ -14,9 +14,10 @@ import numpy as np
 from ccl_jax import trees
 from ccl_jax.runs.storage.directory import replacing
 from ccl_jax.sites.driver import fingerprints
-from ccl_jax.sites.driver.task import PyTree
 from ccl_jax.training.state import TrainState
 from ccl_jax.trees import from_plain, to_plain
+
+PyTree = Any
 
 MODEL_FILE, BEST_FILE = "model.npz", "best.npz"
 

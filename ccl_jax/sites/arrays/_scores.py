@@ -84,11 +84,6 @@ def improves(row: Row, best: Row | None, criterion: Criterion) -> bool | None:
     return score(row, common, criterion) < score(best, common, criterion)
 
 
-def latest(rows: Iterable[Row | None]) -> Row | None:
-    """Each site's best validation only ever moves to a later step."""
-    return max((row for row in rows if row is not None), key=lambda row: row["step"], default=None)
-
-
 def is_valid_row(value: Any) -> bool:
     """Whether a value from another site is None or a row."""
     return value is None or (

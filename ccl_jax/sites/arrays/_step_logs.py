@@ -30,12 +30,6 @@ def finite_values(path: Path, name: str) -> list[float]:
         return [value for line in file if (value := json.loads(line).get(name)) is not None]
 
 
-def row_of(path: Path, step: int) -> dict[str, Any]:
-    """Returns the row of a step, or {} if there is none."""
-    with path.open("rb") as file:
-        return next((row for row in map(json.loads, file) if row["step"] == step), {})
-
-
 def write_row(path: Path, row: dict[str, Any]) -> None:
     """Appends a row. If its step is repeated, it replaces the rows from that step on."""
     drop_rows_after(path, row["step"] - 1)

@@ -1,9 +1,9 @@
 """The public function that sums a pytree over the real sites."""
 
 import contextlib
-import dataclasses
 import os
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,16 +15,20 @@ import numpy as np
 from ccl_jax import graphs, trees
 from ccl_jax._core import messages
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.sites._transport import frames
+from ccl_jax.sites._transport import comparison, frames
 from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites.arrays import _checks, _columns
-from ccl_jax.sites.driver import consent, disclosure
+from ccl_jax.sites.driver import consent, disclosure, summing
 from ccl_jax.sites.driver.connection import PATIENCE_SECONDS, Connection, from_site_file
 from ccl_jax.sites.driver.disclosure import Disclosure
-from ccl_jax.sites.driver.joint_sum import JointSum, Summands
 from ccl_jax.sites.driver.site_log import SiteLog
-from ccl_jax.sites.driver.task import PyTree
+from ccl_jax.sites.driver.summing import Summands
 from ccl_jax.training.library import arguments
+
+PyTree = Any
+
+# The settings of a site must fit into one frame, so a larger pytree is compared by a checksum.
+_MAX_NAMED_LEAVES = 200
 
 
 class TaskValues(NamedTuple):
@@ -34,11 +38,15 @@ class TaskValues(NamedTuple):
       values: The values.
       disclosure: The messages of the sum.
       refusal: The site's refusal of that run, if any, which it announces before its first sum.
+      settings: The values of that run that must be equal at all sites.
+      is_gathered: Whether `values` is a JSON value, of which each site receives those of all sites.
     """
 
     values: PyTree
     disclosure: Disclosure
     refusal: Refusal | None
+    settings: Mapping[str, Any] = {}
+    is_gathered: bool = False
 
 
 @messages.python_names(messages.LIBRARY_SPELLINGS)
@@ -104,7 +112,7 @@ def sum_over_sites(
     Raises:
       ValueError: If an argument is invalid, if a site refuses the sum, or if the values or the list of
         sites differ from those of the stored sum. If the sites' pytrees differ, or if one has a value
-        that is not finite or could overflow the sum, all sites raise the same error.
+        that is not finite or could overflow the sum, all sites raise an error with that reason.
       ConnectionError: If a neighbour refuses this site or sends an invalid message, or if a site has
         left the run before this call and does not return within `patience`.
 
@@ -121,17 +129,15 @@ def sum_over_sites(
       - A site raises an error if it restarts with another list of sites, or with values that differ
         even in the last bit. To use the new values, pass a new `workdir` at every site.
 
-      **Errors.** If the pytrees differ in structure, shapes, dtypes, or the names or order of
-      their columns, all sites raise the same error, which names the difference. Three other cases
-      cause an error:
+      **Errors.** In these cases, all sites raise an error that names the cause:
 
-      - A value is not finite, or could overflow the sum. All sites raise the same error. The site
-        with that value waits up to `patience` seconds for the others to start.
-      - One site calls this function, while a neighbour trains without that sum or passes another
-        label. The site that started later raises an error. The other site prints it as a warning, and
-        waits.
-      - Two run directories hold different sums with the same label. When the sites connect, the site
-        that started later raises an error.
+      - The pytrees differ in structure, shapes, dtypes, or the names or order of their columns.
+      - A value is not finite, or could overflow the sum. The site with that value waits up to
+        `patience` seconds, and at most a minute, for the others to start.
+      - One site calls this function, while another trains without that sum or passes another label.
+      - Two run directories hold different sums with the same label.
+
+      A site that differs from others that are already working raises the error alone.
 
     Example:
       >>> def shared_mean(name, x):
@@ -151,20 +157,31 @@ def sum_over_sites(
         sites, name, key, listen, patience, proxy, trust_peers, None, ledger, dp_total_epsilon
     )
     graph = _graph(topology, connection)
-    if not isinstance(values, TaskValues):
+    prepares_run = isinstance(values, TaskValues)
+    if not prepares_run:
         obstacles = consent.obstacles_to_masks(connection.entries, [], secure_sums)
         content = disclosure.of_statistics(is_masked=not obstacles, is_private=False)
         remedy = "replace the sum by public constants"
         values = TaskValues(values, Disclosure("sum", [content], obstacles, remedy), None)
-    values, sent, refusal = values
-    connection = dataclasses.replace(
-        connection, secure_sums=any(x.is_masked for x in sent.contents)
+    values, sent, refusal, settings, is_gathered = values
+    if is_gathered:
+        summands = Summands([], frames.checksum(values), {}, {"value": values})
+    else:
+        try:
+            summands = _summands(values, name, len(connection.entries))
+        except Refusal as problem:  # The other sites must learn of it.
+            summands, refusal = Summands([], "", {}, {}), refusal or problem
+    summands = summands._replace(
+        settings={**settings, **summands.settings}, prepares_run=prepares_run
     )
-    summands = _summands(values, name, len(connection.entries))
     directory = RunDirectory(workdir or Path("runs") / name)
     log = SiteLog(directory.path)
     with directory.lock(), log.recording_errors():
-        sums = JointSum(connection, directory, log, graph, label, summands, sent).result(refusal)
+        roster, _, sums = summing.total(
+            connection, directory, log, graph, label, summands, sent, refusal
+        )
+    if is_gathered:
+        return [entry.get("facts", {}).get("value") for entry in roster]
     leaves, structure = jax.tree.flatten(values)
     pairs = zip(sums, leaves, strict=True)
     results = [x.item() if type(own) in (bool, int, float) else x for x, own in pairs]
@@ -185,14 +202,14 @@ def _graph(topology: Any, connection: Connection) -> nx.Graph:
 
 
 def _summands(values: PyTree, site: str, count: int) -> Summands:
-    """A problem is returned instead of raised, because the other sites must learn of it."""
+    """Raises Refusal if the values cannot be summed."""
     arrays, forms, columns = [], {}, {}
     for path, leaf in jax.tree.leaves_with_path(values):
         name = f"values{jax.tree_util.keystr(path)}"
         try:
             array = _checked_array(leaf, count)
         except ValueError as error:
-            return Summands([], {}, f"At {site}, {name} {error}")
+            raise Refusal(f"At {site}, {name} {error}") from None
         forms[name] = f"{array.dtype.name}{list(array.shape)}"
         # Arrays are added by position, so the labels of pandas must agree as well.
         if labels := trees.pandas_labels(leaf):
@@ -203,8 +220,12 @@ def _summands(values: PyTree, site: str, count: int) -> Summands:
                 columns[f"{name}{'.T' * number}"] = names
         arrays.append(array.astype(np.int64 if array.dtype.kind in "biu" else np.float64))
     if not any(array.size for array in arrays):
-        return Summands([], {}, f"At {site}, values has no numbers. Pass at least one.")
-    return Summands(arrays, forms, columns=_columns.to_settings(columns, count))
+        raise Refusal(f"At {site}, values has no numbers. Pass at least one.")
+    layout = frames.checksum(list(forms.items()))
+    settings: dict[str, Any] = {"the list of leaves": list(forms), **forms}
+    if len(forms) > _MAX_NAMED_LEAVES:
+        settings = {"the list of leaves": comparison.fingerprint(layout, [])}
+    return Summands(arrays, layout, settings | _columns.to_settings(columns, count), {})
 
 
 def _checked_array(leaf: Any, count: int) -> np.ndarray:

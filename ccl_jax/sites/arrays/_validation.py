@@ -5,25 +5,24 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import networkx as nx
 import numpy as np
 
 from ccl_jax import trees
 from ccl_jax._core.batch import Batch
 from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.directory import RunDirectory, plain
-from ccl_jax.sites.arrays import _result, _scores, _step_logs
+from ccl_jax.sites.arrays import _result, _scores, _sharing, _step_logs
 from ccl_jax.sites.arrays._data import HeldOutData
 from ccl_jax.sites.arrays._early_stopping import EarlyStopping, Plateau
 from ccl_jax.sites.arrays._program import Model, UserProgram
 from ccl_jax.sites.arrays._scores import Criterion, Row
-from ccl_jax.sites.arrays._secure_sharing import SecureSharing
-from ccl_jax.sites.arrays._sharing import Best, Contribution, Sharing
-from ccl_jax.sites.driver.step.exchange import Exchange, InMemory
-from ccl_jax.sites.driver.task import PyTree
+from ccl_jax.sites.arrays._sharing import Best, Pooled, Scores
+from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.training import class_metrics
 from ccl_jax.training.recipe import RequiredDecay
 from ccl_jax.training.scorer import Scorer
+
+PyTree = Any
 
 VALIDATION_FILE = "validation.jsonl"
 
@@ -80,17 +79,13 @@ class Validation:
         self._program, self.options = program, options
         self._directory, self._reading = directory, reading
         self._names = {str(number): name for number, name in enumerate(names)}
-        (self._site,) = exchange.here
-        # A site that keeps its scores to itself validates like the only site of a run.
-        self._exchange = exchange if options.is_shared else InMemory(nx.empty_graph([self._site]))
+        self._exchange, self._site = exchange, exchange.site
         self._scorer = _make_scorer(program, options, batch_size)
         schedule = program.parts.schedule
         self.earliest_stop = schedule.steps if isinstance(schedule, RequiredDecay) else 0
         self._stopping = None
         if options.early_stopping is not None:
             self._stopping = EarlyStopping(options.early_stopping, self.earliest_stop, directory)
-        # The best validation of which this site knows; it may have missed that step.
-        self._best = self._saved_best()
 
     def restore(self, step: int) -> None:
         """Discards the validations after the step from which the run continues."""
@@ -105,29 +100,25 @@ class Validation:
     def run(self, step: int, trained: PyTree, model_state: PyTree, is_last: bool) -> Verdict:
         """Validates a model with the other sites, and saves it if it is the best."""
         model = self._program.complete(trained, model_state)
-        contribution = self._contribution(step, model)
-        pooled = self._sharing.pool(contribution)
-        self._best = pooled.best
-        sites = {str(site): x["scores"] for site, x in pooled.reports.items() if x["scores"]}
-        row: Row = {
-            "step": step,
-            "sites": {**sites, **pooled.totals},
-            "pooled": pooled.class_metrics,
-        }
-        shown = self._describe(row, contribution.report["scores"])
+        own = self._evaluate(model)
+        pooled = self._pool(step, own)
+        if not pooled.have_same_best:  # A site was absent, or was stopped before it could save.
+            self.share_best((trained, model_state))
+        row: Row = {"step": step, "sites": pooled.sites, "pooled": pooled.class_metrics}
+        shown = self._describe(row, own.entry)
         _step_logs.write_row(self._directory.path / VALIDATION_FILE, shown)
-        criterion = self.options.criterion
-        improves = None if pooled.lacks_best else _scores.improves(row, self._best, criterion)
+        criterion, best = self.options.criterion, self._saved_best()
+        improves = _scores.improves(row, best, criterion)
         if improves:
-            self._best = row
+            best = row
             self._save(model, row)
         stops = False
         if self._stopping is not None:
             is_finite = _scores.valid_sites(row, criterion.metric) == row["sites"].keys()
             stops = self._stopping.update(
                 step,
-                [Plateau(**report.get("plateau", {})) for report in pooled.reports.values()],
-                has_improved=self._best is not None and self._best["step"] >= step,
+                pooled.plateaus,
+                has_improved=best is not None and best["step"] >= step,
                 is_conclusive=improves is not None and is_finite and not is_last,
             )
         return Verdict(self._message(shown), self._warnings(shown), stops)
@@ -144,38 +135,41 @@ class Validation:
         own = None
         if (row := self._saved_best()) is not None:
             own = Best(row, _result.read_leaves(self._directory.path / _result.BEST_FILE, *like))
-        if (best := self._sharing.share_best(own, leaves)) is not None:
+        if (best := _sharing.share_best(self._exchange, own, leaves)) is not None:
             model = self._program.complete(*jax.tree.unflatten(structure, best.leaves))
             self._save(model, best.row)
 
     def summary(self, step: int) -> dict[str, Any]:
         """Returns the entries of summary.json on the last and the best validation."""
-        path, best = self._directory.path / VALIDATION_FILE, self._saved_best()
-        last, shown = _step_logs.drop_rows_after(path, step), best and self._describe(best)
-        if shown and self._exchange.is_secure:  # Only the log has this site's own scores.
-            shown["local"] = _step_logs.row_of(path, shown["step"]).get("local")
-        return {"validation": last, "best_validation": shown}
+        last = _step_logs.drop_rows_after(self._directory.path / VALIDATION_FILE, step)
+        best, own = self._saved_best(), None
+        if best and _scores.ALL_SITES in best["sites"]:  # The row lacks this site's own scores.
+            like = (self._program.shapes.params, self._program.shapes.model_state)
+            leaves = _result.read_leaves(self._directory.path / _result.BEST_FILE, *like)
+            trained = jax.tree.unflatten(jax.tree.structure(like), leaves)
+            own = self._evaluate(self._program.complete(*trained)).entry
+        return {"validation": last, "best_validation": best and self._describe(best, own)}
 
-    @property
-    def _sharing(self) -> Sharing:
-        if self._exchange.is_secure:
-            return SecureSharing(self._exchange, self._scorer.zeros(), self.options.metrics)
-        return Sharing(self._exchange, self._scorer.zeros().counts, self.options.metrics)
-
-    def _contribution(self, step: int, model: Model) -> Contribution:
+    def _evaluate(self, model: Model) -> Scores:
         """Evaluates a model on this site's data."""
-        report: dict[str, Any] = {"scores": None}
-        counts: class_metrics.Counts = {}
-        if self._stopping is not None:
-            report["plateau"] = self._stopping.after(step - 1)._asdict()
-        if (examples := self.options.data.examples) is not None:
-            with self._reading:
-                sums, counts, *_ = self._scorer.totals(model, examples)
-            if sums["loss"].any():  # Otherwise all examples have the weight 0.
-                local = class_metrics.compute(counts, self.options.metrics)
-                report["scores"] = plain({"sums": sums, "class_metrics": local})
-        is_counted = _scores.has_finite_loss(report["scores"])
-        return Contribution(report, counts if is_counted else {}, self._best, self._saved_best())
+        if (examples := self.options.data.examples) is None:
+            return Scores(None, {})
+        with self._reading:
+            sums, counts, *_ = self._scorer.totals(model, examples)
+        if not sums["loss"].any():  # All examples have the weight 0.
+            return Scores(None, {})
+        local = class_metrics.compute(counts, self.options.metrics)
+        entry = plain({"sums": sums, "class_metrics": local})
+        return Scores(entry, counts if _scores.has_finite_loss(entry) else {})
+
+    def _pool(self, step: int, own: Scores) -> Pooled:
+        plateau = self._stopping.after(step - 1) if self._stopping else Plateau()
+        zeros, metrics = self._scorer.zeros(), self.options.metrics
+        if self.options.is_shared:
+            return _sharing.pool(self._exchange, own, plateau, self._saved_best(), zeros, metrics)
+        # A site that keeps its scores to itself validates like the only site of a run.
+        computed = plain(class_metrics.compute(own.counts or zeros.counts, metrics))
+        return Pooled({str(self._site): own.entry} if own.entry else {}, computed, [plateau])
 
     def _describe(self, row: Row, own: Any = None) -> dict[str, Any]:
         """Returns a validation in the form in which users see it.
@@ -218,7 +212,7 @@ class Validation:
                 for site, names in shown["non_finite"].items()
             ]
         exchange = self._exchange
-        if exchange.is_secure and len(exchange.members) < len(exchange.graph):
+        if self.options.is_shared and exchange.is_secure and not exchange.has_all_sites:
             return [
                 "While a site is absent, a validation is not pooled, because the change in the total "
                 "would reveal that site's scores. It affects neither the best model nor early stopping."

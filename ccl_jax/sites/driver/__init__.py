@@ -1,30 +1,24 @@
-"""The life of a run at a real site, for any model and any data.
+"""The protocol between real sites, for any model and any data. docs/site_reference.md describes it.
 
-A caller describes its training as a `task.Task`, and hands it to a `life.Site`.
-
-  connection, site_log   how a site reaches the others, and its log file
-  disclosure, consent    the messages of a run or sum, and the rule by which a site refuses them
-  ledger, recording      the record of all runs and sums of a site, and one call's entry
-  life                   the phases of a run: `start`, `training` and `ending`
-  balancing              the batch sizes with which all sites take the same time
-  following              slow sites that receive the updated model from a neighbour
-  rehearsal              the start without training, for --check
-  run_identity           ties a directory and its data to one run
-  fingerprints           shows that all sites train the same model in the same way
-  step/                  one training step
-  checkpoints            the state, and the messages that neighbours may need again
-  position               the state after the last completed step
-  private_steps          the private steps that must not be repeated with data
-  stopping               ends a run early at the same step at all sites
-  protocols              the two ways to recover from a failure
-  recovery               which methods can continue without a site
-  neighbors              failures during gossip
-  waiting, departure     notes on a wait, and the last messages of a failed site
-  group, replicas        failures during exact averages, and keeping the models identical
-  model_mean             the consensus model, without sending the arrays that sites share
-  final_report, absences who took part in which steps
-  joint_sum, stored_sums a sum over all sites outside of training, and its file
-  history                the earlier sums and runs of a program, which a neighbour may still need
-  stored_failure         the failure that has ended a run for good
-  earlier_results        the results of a run before it was extended
+connection, site_log   how a site reaches the others, and its log file
+disclosure, consent    the messages of a run or sum, and the rule by which a site refuses them
+ledger, recording      the record of all runs and sums of a site, and one call's entry
+call                   one run or sum: whom a site can meet, and how it leaves
+outcomes               the earlier calls of a program, whose results a neighbour may still need
+meeting                the meeting that starts, repairs and changes a group of sites
+points                 the state from which a group continues
+checkpoints            a site's states on its disk
+replicas               copies a state to a neighbour, and keeps the models of exact averages identical
+key_agreement          the keys of a group's masks
+step/                  one training step, and the operations over all members
+summing, stored_sums   a sum over all sites outside of training, and its file
+rehearsal              a call without training, for --check
+run_identity           ties a directory and its data to one run
+fingerprints           shows that all sites train the same model in the same way
+recovery               which methods can continue without a site
+absences               who took part in which steps
+balancing, following   smaller batches and skipped updates at slow sites
+step_times, bottleneck the parts of a step's time, and advice on the slowest
+waiting                the notes on a wait
+earlier_results        the results of a run before it was extended
 """

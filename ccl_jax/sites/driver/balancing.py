@@ -6,7 +6,7 @@ that has lost its directory finds the same size again. The timed steps use no da
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import networkx as nx
@@ -16,8 +16,8 @@ from ccl_jax.data import site_batches
 from ccl_jax.runs.storage import formats
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites.driver import bottleneck
-from ccl_jax.sites.driver.task import Task
-from ccl_jax.training import delegation, evaluated_weights
+from ccl_jax.sites.driver.step.site_step import SiteStep
+from ccl_jax.training import delegation
 from ccl_jax.training.state import TrainState
 
 # A round outlasts the pauses of a throttled process, and the median ignores two disturbed rounds.
@@ -60,19 +60,13 @@ def is_valid_speed(value: Any) -> bool:
     return frames.has_fields(fields, types) and all(0 <= x < 2**31 for x in fields.values())
 
 
-def may_follow(task: Task, state: TrainState) -> bool:
-    """Whether sites may skip updates. A schedule-free optimizer needs its state for evaluations."""
-    optimizer = evaluated_weights.named(state.algorithm)
-    return task.may_delegate and not evaluated_weights.is_schedule_free(optimizer)
-
-
-def measure(task: Task) -> Speed:
-    """Times the step of this site."""
-    state, follow_seconds = task.initial_state(), 0.0
-    if may_follow(task, state):
+def measure(step: SiteStep, state: TrainState, batch_size: int, may_follow: bool) -> Speed:
+    """Times the step of this site, from an initial state whose memory it may reuse."""
+    follow_seconds = 0.0
+    if may_follow:
         size = delegation.bytes_per_step(state.params, lead=1)
         follow_seconds = bottleneck.NOTABLE_SECONDS + size / _ASSUMED_BYTES_PER_SECOND
-    steps = task.step.trial_steps(state)
+    steps = step.trial_steps(state)
     del state  # Its memory is freed after the first step.
     next(steps)  # The first step allocates memory, and may initialize the optimizer.
     rounds = []
@@ -82,7 +76,7 @@ def measure(task: Task) -> Speed:
             times.append(next(steps))
         rounds.append(np.mean(times, axis=0))
     gradient, fixed = np.median(rounds, axis=0).round(6).tolist()
-    return Speed(gradient, fixed, task.site_batch_size, follow_seconds)
+    return Speed(gradient, fixed, batch_size, follow_seconds)
 
 
 def plan(roster: Roster, members: nx.Graph) -> delegation.Plan:
@@ -112,21 +106,24 @@ def sizes(roster: Roster, graph: nx.Graph, batch_size: int) -> list[int]:
 
 
 def choose(
-    task: Task, roster: Roster, graph: nx.Graph, site: int, stored: int | None
+    roster: Roster,
+    graph: nx.Graph,
+    site: int,
+    batch_size: int,
+    stored: int | None,
+    keeps_objective: Callable[[], bool],
 ) -> tuple[int, str]:
     """Returns the size of a site that has passed "auto", and a note; `stored` is its earlier size."""
     whole = "This site keeps whole batches"
-    if task.is_private:
-        return task.batch_size, f"{whole}, because differential privacy fixes the sampling."
     if stored or not roster[site].get("balances") or not all("speed" in x for x in roster):
-        size = stored or task.batch_size
+        size = stored or batch_size
         return size, f"This site keeps its batch size of {size}; only a new run measures speeds."
-    size = sizes(roster, graph, task.batch_size)[site]
-    if size < task.batch_size and not task.remedies.keeps_objective():
-        return task.batch_size, f"{whole}, because a smaller one would change the objective."
+    size = sizes(roster, graph, batch_size)[site]
+    if size < batch_size and not keeps_objective():
+        return batch_size, f"{whole}, because a smaller one would change the objective."
     seconds = [speed.seconds for speed in _speeds(roster)]
     own, fastest = bottleneck.duration(seconds[site]), bottleneck.duration(min(seconds))
-    choice = whole if size == task.batch_size else f"This site takes batches of {size}"
+    choice = whole if size == batch_size else f"This site takes batches of {size}"
     return size, f"{choice}. A whole batch takes {own} here, and {fastest} at the fastest site."
 
 

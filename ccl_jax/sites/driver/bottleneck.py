@@ -35,7 +35,6 @@ class Remedies(NamedTuple):
       local_steps: Whether the method supports local steps.
       read_threads: Whether the program has that argument.
       smaller_batch: Whether a site can have its own batch size.
-      on_resume: Whether that size can change during the run.
       keeps_objective: Returns whether a smaller batch leaves the site's loss and weight unchanged. It
         runs a trial, so it is called only when the advice depends on it.
       diloco: Whether the method averages exactly in every step, and DiLoCo could replace it.
@@ -47,7 +46,6 @@ class Remedies(NamedTuple):
     local_steps: bool = False
     read_threads: bool = False
     smaller_batch: bool = False
-    on_resume: bool = False
     keeps_objective: Callable[[], bool] = lambda: True
     diloco: bool = False
     is_balanced: bool = False
@@ -210,11 +208,9 @@ def _batch_advice(report: Report, usual_seconds: float, remedies: Remedies) -> s
     fraction = max(usual_seconds / report.computing, 1 / _LARGEST_REDUCTION)
     size = max(1, int(fraction * report.batch_size))
     flag = f"--site_batch_size={size}"
-    when = "when it resumes, or in a new run" if remedies.on_resume else "in a new run"
     if remedies.is_balanced:
-        return f"Pass {flag} at that site {when}."
-    on_resume = f", or {flag} when it resumes" if remedies.on_resume else ""
-    return f"Pass --site_batch_size=auto at that site in a new run{on_resume}."
+        return f"Pass {flag} at that site when it resumes, or in a new run."
+    return f"Pass --site_batch_size=auto at that site in a new run, or {flag} when it resumes."
 
 
 def _edge_advice(link: LinkTime, links: Sequence[LinkTime]) -> str | None:

@@ -28,7 +28,6 @@ class Connection:
 
     Attributes:
       entries: All sites.
-      agents: The number of agents of each site.
       site: The number of this site.
       key: Its private key.
       ledger: The path of its ledger.
@@ -46,7 +45,6 @@ class Connection:
     """
 
     entries: Sequence[Entry]
-    agents: Sequence[int]
     site: int
     key: bytes = dataclasses.field(repr=False)
     ledger: Path
@@ -133,7 +131,6 @@ def from_site_file(
         raise ValueError(problem)
     return Connection(
         file.entries,
-        [1] * len(file.entries),
         site,
         secret,
         ledgers.path_of(name, ledger),

@@ -7,11 +7,13 @@ end. The folder is a finished run directory of its own, whose files are hard lin
 import os
 import shutil
 from pathlib import Path
+from typing import Any
 
 from ccl_jax.runs.storage import permissions
 from ccl_jax.runs.storage.directory import RunDirectory, writing_to
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
-from ccl_jax.sites.driver.task import Summary
+
+Summary = dict[str, Any]
 
 
 def planned_steps(summary: Summary) -> int:

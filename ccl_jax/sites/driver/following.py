@@ -6,20 +6,21 @@ missing updates if a checkpoint or a recovery needs them. It therefore loses not
 """
 
 import math
-from collections.abc import Callable
 from typing import Any
 
 import jax
 import networkx as nx
 
-from ccl_jax.sites._transport.formats import Arrays, Spec
+from ccl_jax.sites._transport.formats import Arrays
 from ccl_jax.sites.driver import balancing, replicas
-from ccl_jax.sites.driver.group import Group
-from ccl_jax.sites.driver.position import Position
+from ccl_jax.sites.driver.meeting import Group
+from ccl_jax.sites.driver.step import collectives
+from ccl_jax.sites.driver.step.site_step import SiteStep
 from ccl_jax.sites.driver.step.tree import Tree
-from ccl_jax.sites.driver.task import PyTree, Task
 from ccl_jax.training.state import TrainState
 from ccl_jax.training.step_metrics import StepMetrics
+
+PyTree = Any
 
 MESSAGE = "updated model"
 
@@ -28,23 +29,27 @@ class Following:
     """A site's part in the delegation of updates, as a follower, a source, both or neither.
 
     Args:
-      task: The task.
-      group: The open links.
-      position: The site's position.
-      note: Tells the user whom this site follows.
+      step: The site's step.
+      group: Its group.
+      state: A state, for its shapes.
+      may_follow: Whether the method and the optimizer allow a site to skip updates.
+      checkpoint_steps: The number of steps between checkpoints, or 0.
     """
 
     def __init__(
-        self, task: Task, group: Group, position: Position, note: Callable[[str], None]
+        self,
+        step: SiteStep,
+        group: Group,
+        state: TrainState,
+        may_follow: bool,
+        checkpoint_steps: int,
     ) -> None:
-        self._task, self._group, self._position, self._note = task, group, position, note
-        (self._site,) = group.here
+        self._step, self._group, self._checkpoint_steps = step, group, checkpoint_steps
         # A resumed run can have another optimizer than the one that was timed.
-        may_follow = balancing.may_follow(task, position.state)
-        self._roster = group.process.roster.agreed if may_follow else []
+        self._roster = group.call.roster if may_follow else []
         self._format = Arrays(
-            tuple(map(Spec.of, replicas.of_first_agent(_updated(position.state)))),
-            prefix=len(jax.tree.leaves(position.state.params)),
+            replicas.specs_of(_updated(state)),
+            prefix=len(jax.tree.leaves(state.params)),
             allows_non_finite=True,  # The task explains a divergence.
         )
         self._members: nx.Graph | None = None
@@ -54,73 +59,63 @@ class Following:
         self._totals: dict[int, Any] = {}
         self._last_whole_step: int | None = None
 
-    @property
-    def is_follower(self) -> bool:
-        """Whether this site skips its updates in the current group."""
-        return self._site in self._current_tree().parents
-
-    def take_step(self, item: PyTree) -> tuple[TrainState, StepMetrics]:
-        """Takes a follower's step, whose state still needs `pass_on`."""
-        step, state = self._position.step, self._position.state
-        if self._base is None or step == self._last_whole_step:
-            self._base, self._totals = state, {}
-        state, metrics, self._totals[step] = self._task.step.without_update(state, item)
-        return state, metrics
-
-    def pass_on(self, state: TrainState) -> TrainState:
-        """Receives the new model from this site's source, and sends it to its followers, if any."""
-        tree, step = self._current_tree(), self._position.step + 1
-        followers, own = tree.children[self._site], None
-        if followers and not self.is_follower:
-            is_whole = self._is_whole_state_due(step)
-            own = replicas.of_first_agent(_updated(state) if is_whole else state.params)
-        received = replicas.pass_down(self._group, MESSAGE, tree, self._format, own, followers)
+    def take_step(
+        self, state: TrainState, item: PyTree, step: int, steps: int
+    ) -> tuple[TrainState, StepMetrics]:
+        """Takes the step after `step`, of so many `steps`, and passes the model on to followers."""
+        tree, site = self._current_tree(), self._group.site
+        followers, own = tree.children[site], None
+        if site in tree.parents:
+            if self._base is None or step == self._last_whole_step:
+                self._base, self._totals = state, {}
+            state, metrics, self._totals[step] = self._step.without_update(state, item)
+        else:
+            state, metrics = self._step(state, item)
+            if followers:
+                is_whole = self._is_whole_state_due(step + 1, steps)
+                own = replicas.unstacked(_updated(state) if is_whole else state.params)
+        received = collectives.pass_down(self._group, MESSAGE, tree, self._format, own, followers)
         if received is None:
-            return state
+            return state, metrics
         if len(received) == len(self._format.specs):
-            self._last_whole_step = step
+            self._last_whole_step = step + 1
         params, algorithm = replicas.with_leading(received, _updated(state))
-        return state._replace(params=params, algorithm=algorithm)
+        return state._replace(params=params, algorithm=algorithm), metrics
 
-    def catch_up(self) -> None:
-        """Brings the optimizer state of the position up to date."""
-        if self._base is not None:
-            self._position.revise(self._with_current_optimizer)
+    def catch_up(self, state: TrainState) -> TrainState:
+        """Returns the state after the last completed step, with an optimizer that is up to date."""
+        repeated, totals, last_whole_step = self._base, self._totals, self._last_whole_step
         self._base, self._totals, self._last_whole_step = None, {}, None
-
-    def _with_current_optimizer(self, state: TrainState) -> TrainState:
-        if int(state.step) == self._last_whole_step:
+        if repeated is None or int(state.step) == last_whole_step:
             return state
-        repeated = self._base
-        assert repeated is not None
         for step in range(int(repeated.step), int(state.step)):
-            repeated = self._task.step.repeat_update(repeated, self._totals[step])
+            repeated = self._step.repeat_update(repeated, totals[step])
         return state._replace(algorithm=repeated.algorithm)
 
     def _current_tree(self) -> Tree:
         """Returns the forest in which each follower's parent is its source."""
-        if self._members is self._group.members:
+        group = self._group
+        if self._members is group.members:
             return self._tree
-        self._members = self._group.members
+        self._members = group.members
         plan = balancing.plan(self._roster, self._members)
-        source = plan.sources.get(self._site)
-        if source not in (None, self._tree.parents.get(self._site)):
-            name = self._task.names[source]
-            self._note(
+        source = plan.sources.get(group.site)
+        if source is not None and source != self._tree.parents.get(group.site):
+            name = group.call.connection.names[source]
+            group.call.log.note(
                 f"This site skips the optimizer's update, and receives the model from {name}."
             )
         children = {x: [y for y in plan.sources if plan.sources[y] == x] for x in plan.depths}
         self._tree = Tree(plan.sources, children, plan.depths)
         return self._tree
 
-    def _is_whole_state_due(self, step: int) -> bool:
+    def _is_whole_state_due(self, step: int, steps: int) -> bool:
         """On average, the optimizer's state takes at most as many bytes as the model."""
-        sizes, every = [x.nbytes for x in self._format.specs], self._task.checkpoint_steps
+        sizes, every = [x.nbytes for x in self._format.specs], self._checkpoint_steps
         model = sum(sizes[: self._format.prefix])
         interval = max(1, math.ceil(sum(sizes) / model - 1))
-        # A follower needs its state for checkpoints, and saves the one before the last step.
-        is_checkpoint = every and step % every == 0
-        return bool(is_checkpoint) or (self._task.steps - 1 - step) % interval == 0
+        # A follower needs its state for checkpoints, and at the end.
+        return bool(every and step % every == 0) or (steps - step) % interval == 0
 
 
 def _updated(state: TrainState) -> tuple[PyTree, PyTree]:

@@ -13,11 +13,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from ccl_jax.sites._transport import frames, identity
+from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver.connection import Connection
-from ccl_jax.sites.driver.step import masks
+from ccl_jax.sites.driver.step import collectives, masks
 from ccl_jax.sites.driver.step.exchange import Exchange
 
 _SIGNATURE = ec.ECDSA(hashes.SHA256())
@@ -27,27 +27,16 @@ _KEY_BYTES = 32
 
 def with_new_keys(exchange: Exchange, connection: Connection) -> masks.Masks:
     """Returns masks from a random key, which no other group and no other process knows."""
-    return _agree(exchange, connection, X25519PrivateKey.generate())
-
-
-def for_fixed_values(exchange: Exchange, connection: Connection, context: str) -> masks.Masks:
-    """Returns the same masks after a restart. `context` must identify the sum and this site's values."""
-    seed = masks.derive(identity.secret_of(connection.key), f"ccl_jax key of {context}".encode())
-    return _agree(exchange, connection, X25519PrivateKey.from_private_bytes(seed))
-
-
-def _agree(exchange: Exchange, connection: Connection, key: X25519PrivateKey) -> masks.Masks:
+    key = X25519PrivateKey.generate()
     site_key = serialization.load_pem_private_key(connection.key, password=None)
     assert isinstance(site_key, ec.EllipticCurvePrivateKey)
     public = key.public_key().public_bytes_raw()
     context = _CONTEXT + str(exchange.colluders or "").encode()
     own = {"key": public.hex(), "signature": site_key.sign(context + public, _SIGNATURE).hex()}
-    signed = exchange.all_gather(
-        "public keys", {connection.site: own}, _is_valid, Protection.PUBLIC
-    )
+    signed = collectives.gather(exchange, "public keys", own, _is_valid, Protection.PUBLIC)
     keys = {}
     for site in exchange.members:
-        if site not in signed or not _is_signed_by(connection, site, signed[site], context):
+        if not _is_signed_by(connection, site, signed[site], context):
             raise Refusal(
                 f"The key for secure sums of {connection.entries[site].name} has no valid signature. "
                 "Use the same site file at all sites. If they do, a site has altered that key."

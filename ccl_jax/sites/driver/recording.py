@@ -9,12 +9,12 @@ import dataclasses
 import math
 import secrets
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 from ccl_jax.sites._transport.failures import Refusal
-from ccl_jax.sites._transport.node import Node
+from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites.driver import consent, ledger
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.disclosure import Disclosure
@@ -58,7 +58,7 @@ class Recording:
             has_begun=bool(id),
         )
         self._lock = threading.Lock()
-        self._nodes: list[Node] = []
+        self._links: list[Link] = []
         self._begun: Disclosure | None = None
         self.summary: dict[str, Any] = {}
         self._private_steps = self._recorded_bytes = self._recorded_steps = 0
@@ -99,9 +99,9 @@ class Recording:
             updater.join()
             self._update(unfinished=-1)
 
-    def watch(self, node: Node) -> None:
-        """Counts the messages of a node."""
-        self._nodes.append(node)
+    def watch(self, links: Iterable[Link]) -> None:
+        """Counts the messages on some links."""
+        self._links += links
 
     def begin(self, id: str, disclosure: Disclosure) -> None:
         """Records all messages as sent, inside `open`, when the sites have agreed on an identifier.
@@ -171,7 +171,7 @@ class Recording:
         """Adds the counts since the last call to the entry."""
         if (entry := entries.get(self._new.key)) is None:  # Somebody has removed the ledger.
             return
-        links = [link for node in self._nodes for link in list(node.used_links)]
+        links = self._links
         sent, steps = sum(link.bytes_sent for link in links), self._private_steps
         names = set(entry.messages).union(*(link.names_sent for link in links))
         entries[entry.key] = entry._replace(

@@ -10,13 +10,13 @@ a digest of its examples and labels twice:
 
 The roster also has an HMAC of the site's --workdir. A site that has lost its directory repeats its
 command and may rejoin. A site with another --workdir wants a new run, and must not join the old one.
+This HMAC has no salt, so that such a site can find its call among a neighbour's `outcomes`.
 """
 
-import dataclasses
 import hmac
 import os
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ccl_jax.runs.storage import formats
@@ -30,22 +30,20 @@ SITE_FILE = "site.json"
 
 _NEW_RUN = "start a new run with a new --workdir at every site"
 
-_ENTRY_TYPES: dict[str, type] = {
+_ENTRY_TYPES: dict[str, type] = {"salt": str, "keyed_digest": str, "certificate": str}
+# The entries of sums and of stored runs may lack these.
+_OPTIONAL_TYPES: dict[str, type] = {
     "facts": dict,
-    "old_checkpoints": list,
-    "salt": str,
-    "keyed_digest": str,
-    "certificate": str,
     "format": int,
     "workdir": str,
     "validation": str,
     "balances": bool,
     "speed": dict,
+    "old_checkpoints": list,
 }
-_OPTIONAL_FIELDS = {"format": 0, "workdir": "", "validation": "", "balances": False, "speed": {}}
+_FACT_NAMES = {"examples": "the number of examples", "colluders": "the choice of shared noise"}
 
 Entries = Sequence[Mapping[str, Any]]
-IsValid = Callable[[Any], bool]
 
 
 class SiteRecord(NamedTuple):
@@ -59,34 +57,22 @@ class SiteRecord(NamedTuple):
     """
 
     flags: dict[str, Any]
-    roster: list[dict[str, Any]]
+    roster: Entries
     data_digest: str
     site_batch_size: int | None = None
 
 
-def _read_record(directory: RunDirectory, is_valid_facts: IsValid) -> SiteRecord | None:
-    """Returns the record of a directory, or None if it is missing or damaged."""
+def resumed_record(directory: RunDirectory, connection: Connection) -> SiteRecord | None:
+    """Returns the record of a run that has begun, after checking that its files are of one run."""
     try:
         record = SiteRecord(**formats.site_record(directory.read_json(SITE_FILE)))
     except (OSError, ValueError, KeyError, TypeError):
-        return None
-    is_valid = all(is_valid_entry(entry, is_valid_facts) for entry in record.roster)
-    return record if record.roster and is_valid else None
-
-
-def resumed_record(
-    directory: RunDirectory, connection: Connection, is_valid_facts: IsValid
-) -> SiteRecord | None:
-    """Returns the record of a directory that is resumed, after checking that its files are of one run.
-
-    The result is None for a directory whose checkpoints have no logs, and so need no roster.
-    """
-    record = _read_record(directory, is_valid_facts)
+        record = SiteRecord({}, [], "")
     saved = SiteCheckpoints(directory.checkpoints)
     step = saved.choose("last") if saved.steps() else None
     remedy = "or move the directory away so that this site rejoins without it"
-    if record is None:
-        if step is not None and not saved.steps_without_logs():
+    if not (record.roster and all(map(is_valid_entry, record.roster)) and has_facts(record.roster)):
+        if step is not None:
             raise ValueError(
                 f"{directory.path / SITE_FILE} is missing or damaged, so the run of these checkpoints "
                 f"is unknown. Restore the file, {remedy}."
@@ -109,15 +95,19 @@ def resumed_record(
     return record
 
 
-def is_valid_entry(entry: Any, is_valid_facts: IsValid) -> bool:
+def is_valid_entry(entry: Any) -> bool:
     """Whether a value from another site could be the `entry` of an `OwnData`."""
-    return (
-        isinstance(entry, dict)
-        and frames.has_fields(_OPTIONAL_FIELDS | entry, _ENTRY_TYPES)
-        and ("speed" not in entry or balancing.is_valid_speed(entry["speed"]))
-        and is_valid_facts(entry["facts"])
-        and all(type(step) is int for step in entry["old_checkpoints"])
-    )
+    if not isinstance(entry, dict):
+        return False
+    optional = {name: kind for name, kind in _OPTIONAL_TYPES.items() if name in entry}
+    has_fields = frames.has_fields(entry, _ENTRY_TYPES | optional)
+    return has_fields and ("speed" not in entry or balancing.is_valid_speed(entry["speed"]))
+
+
+def has_facts(roster: Entries) -> bool:
+    """Whether each entry states the number of its site's examples, as in the roster of a run."""
+    sizes = [entry.get("facts", {}).get("examples") for entry in roster]
+    return all(type(size) is int and 0 < size < 2**31 for size in sizes)
 
 
 class OwnData:
@@ -125,10 +115,9 @@ class OwnData:
 
     Args:
       digest: The SHA-256 of the data.
-      facts: Everything that the other sites learn about the data, and the number of "agents".
-      fact_names: The phrases by which messages refer to the facts.
+      facts: Everything that the other sites learn about the data.
       connection: The site's connection, with its private key.
-      old_checkpoints: The steps of the site's checkpoints that have no logs.
+      directory: Its run directory.
       validation: The SHA-256 of the validation data, if these select the best model.
 
     Attributes:
@@ -140,35 +129,27 @@ class OwnData:
         self,
         digest: str,
         facts: dict[str, Any],
-        fact_names: Mapping[str, str],
         connection: Connection,
-        old_checkpoints: Sequence[int] = (),
+        directory: RunDirectory,
         validation: str = "",
     ) -> None:
-        self.digest, self._fact_names, self._connection = digest, fact_names, connection
-        self._validation = validation
-        self._workdir: str | None = None
+        self.digest, self._connection, self._validation = digest, connection, validation
+        self._workdir = os.path.normpath(directory.path)
         salt = secrets.token_hex(16)
         self.entry: dict[str, Any] = {
             "facts": facts,
-            "old_checkpoints": list(old_checkpoints),
             "salt": salt,
             "keyed_digest": self._keyed_digest(salt),
             "certificate": identity.fingerprint(connection.entries[connection.site].certificate),
             "format": formats.FORMAT,
             "validation": self._keyed_validation(salt),
+            "workdir": self._keyed_workdir(salt=""),
         }
-
-    def place_in(self, directory: RunDirectory) -> None:
-        """Adds the site's directory to its entry, before that is published."""
-        self._workdir = os.path.normpath(directory.path)
-        self.entry["workdir"] = self._sign("ccl_jax workdir", self.entry["salt"], self._workdir)
 
     def check_workdir(self, agreed: Mapping[str, Any], subject: str) -> None:
         """Raises ValueError if this site had another directory in the run or sum of an entry."""
-        if self._workdir is None or "workdir" not in agreed:
-            return
-        if agreed["workdir"] != self._sign("ccl_jax workdir", agreed["salt"], self._workdir):
+        keyed = self._keyed_workdir(formats.salt_of_workdir(agreed))
+        if agreed.get("workdir", keyed) != keyed:
             raise ValueError(
                 f"Another site still uses {subject}, for which this site had another --workdir than "
                 f"{self._workdir}. To rejoin, pass the original --workdir, spelled as before. "
@@ -183,6 +164,10 @@ class OwnData:
 
     def check_joined(self, roster: Entries) -> None:
         """Raises ValueError unless a site without a run directory may take part in an agreed run."""
+        if len(roster) != len(self._connection.entries) or not has_facts(roster):
+            raise ValueError(
+                f"Another site is continuing a run of other sites. Stop it, or {_NEW_RUN}."
+            )
         self._check_facts(roster)
         agreed = roster[self._connection.site]
         if not agreed["keyed_digest"]:
@@ -212,42 +197,22 @@ class OwnData:
     def _keyed_validation(self, salt: str) -> str:
         return self._validation and self._sign("ccl_jax validation digest", salt, self._validation)
 
+    def _keyed_workdir(self, salt: str) -> str:
+        return self._sign("ccl_jax workdir", salt, self._workdir)
+
     def _sign(self, *texts: str) -> str:
         message = frames.encode_json(texts)
         return hmac.digest(identity.secret_of(self._connection.key), message, "sha256").hex()
 
     def _check_facts(self, roster: Entries) -> None:
-        check_agents(roster, self._connection)
         agreed, facts = roster[self._connection.site]["facts"], self.entry["facts"]
         changes = [
             f"{name} was {agreed.get(key)} and is now {facts.get(key)}"
-            for key, name in self._fact_names.items()
+            for key, name in _FACT_NAMES.items()
             if facts.get(key) != agreed.get(key)
         ]
         if changes:
             raise changed_data(roster, f": {'; '.join(changes)}")
-
-
-def with_saved_agents(connection: Connection, directory: RunDirectory) -> Connection:
-    """Uses the other sites' numbers of agents in a stored run, which need not be this site's."""
-    record = _read_record(directory, lambda facts: "agents" in facts)
-    if record is None or len(record.roster) != len(connection.entries):
-        return connection
-    agents = [entry["facts"]["agents"] for entry in record.roster]
-    agents[connection.site] = connection.agents[connection.site]
-    return dataclasses.replace(connection, agents=agents)
-
-
-def check_agents(roster: Entries, connection: Connection) -> None:
-    """Raises ValueError if the number of agents of a site has changed since the run began."""
-    # This site comes first, because a site file applies its --agents to all sites.
-    for site in (connection.site, *range(len(roster))):
-        before, now = roster[site]["facts"]["agents"], connection.agents[site]
-        if before != now:
-            raise ValueError(
-                f"The run began with --agents={before} at {connection.entries[site].name}, but it is "
-                f"now {now}. Pass --agents={before} at that site."
-            )
 
 
 def changed_data(roster: Entries, details: str = "") -> ValueError:

@@ -1,6 +1,7 @@
 """The files sum-LABEL.json in a run directory, each of which holds one sum over all sites."""
 
 import contextlib
+import functools
 import json
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -59,12 +60,28 @@ def write(directory: RunDirectory, label: str, stored: StoredSum) -> None:
     directory.write_text(path_of(directory, label).name, text + "\n")
 
 
-def texts(directory: RunDirectory, with_exact: bool) -> dict[str, str]:
-    """Returns the shared part of every intact sum as JSON, by label."""
+class Origin(NamedTuple):
+    """The small parts of a stored sum: the entries of its roster, and `StoredSum.is_exact`."""
+
+    roster: list[Any]
+    is_exact: bool
+
+
+def origins(directory: RunDirectory) -> dict[str, Origin]:
+    """Returns the origin of every intact sum, by label."""
     found = {}
     for path in sorted(directory.path.glob("sum-*.json")):
-        label = path.stem.removeprefix("sum-")
-        with contextlib.suppress(ValueError):  # Only the call that needs this sum reports it.
-            if (stored := read(directory, label)) and (with_exact or not stored.is_exact):
-                found[label] = frames.encode_json(stored.shared).decode()
+        label, status = path.stem.removeprefix("sum-"), path.stat()
+        version = (status.st_ino, status.st_mtime_ns, status.st_size)
+        if (origin := _origin(directory.path.absolute(), label, version)) is not None:
+            found[label] = origin
     return found
+
+
+@functools.lru_cache(maxsize=1024)
+def _origin(directory: Path, label: str, version: tuple[int, ...]) -> Origin | None:
+    """Every call needs all earlier sums, which can be large, so each version of a file is read once."""
+    with contextlib.suppress(ValueError):  # Only the call that needs this sum reports the damage.
+        if (stored := read(RunDirectory(directory), label)) is not None:
+            return Origin(stored.shared["entries"], stored.is_exact)
+    return None

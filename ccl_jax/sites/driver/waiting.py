@@ -1,4 +1,4 @@
-"""Decides when a site tells its operator that it is waiting, and describes a silent connection."""
+"""Decides when a site tells its operator that it is waiting."""
 
 import enum
 import time
@@ -38,11 +38,9 @@ class WaitTimer:
         return True
 
 
-def describe_connection(link: Link) -> str:
-    """Returns the likely reason why a message has not arrived on an open connection."""
-    if _state_of(link) is _LinkState.CONNECTED:
-        return "It is connected, but is computing, sending or waiting itself."
-    return "It has stopped responding, so its process or its network may be frozen."
+def is_silent(link: Link) -> bool:
+    """Whether a neighbour is connected, but has stopped responding."""
+    return _state_of(link) is _LinkState.SILENT
 
 
 def _state_of(link: Link) -> _LinkState:

@@ -1,7 +1,7 @@
 """Everything that sites with images know about each other, and the data of their run.
 
-Each site is a process with one agent or more; a simulation has all sites in one process. Both describe
-the sites by one value, `Sites`, and the training step sees only the batches of the process's agents.
+Each site is one agent. A real site has only its own images, and a simulation has those of all sites.
+Both describe the sites by one value, `Sites`.
 """
 
 import dataclasses
@@ -17,12 +17,10 @@ from ccl_jax.data import feeds, partition, site_batches
 from ccl_jax.data.dataset import Dataset, concatenate
 from ccl_jax.data.examples import positions_by
 from ccl_jax.devices import hosts
-from ccl_jax.devices.parallel import Plan
 from ccl_jax.network import Network
 from ccl_jax.privacy import (
     OF_EACH_SITE,
     PATIENT,
-    Mechanism,
     colluders_of,
     require_patients,
     share_of_noise,
@@ -35,19 +33,10 @@ from ccl_jax.runs.preparation.location import DataLocation
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites import defaults
 from ccl_jax.sites._transport.frames import has_fields, printable
-from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites.driver import fingerprints
-from ccl_jax.sites.driver.step.exchange import Exchange
-from ccl_jax.sites.driver.step.secure_sums import (
-    Group,
-    SecureSums,
-    total_of_all_sites,
-    with_shared_noise,
-)
 from ccl_jax.sites.images import disclosure, site_classes, site_images
 from ccl_jax.sites.images.scoring import SiteEvaluation
-from ccl_jax.training import evaluation, ridge, secure_sums
-from ccl_jax.training.evaluator import Evaluator
+from ccl_jax.training import evaluation, secure_sums
 
 # Every site allocates an index for each image of every other site.
 _MAX_IMAGES = 1 << 25
@@ -60,7 +49,7 @@ _OF_A_SITE = (
 
 
 class Site(NamedTuple):
-    """What all sites know of one: names, and numbers of training images, test images and agents.
+    """What all sites know of one: names, and numbers of training and test images.
 
     `colluders` is that of its privacy mechanism.
     """
@@ -69,7 +58,6 @@ class Site(NamedTuple):
     classes: tuple[str, ...]
     images: int
     tests: int
-    agents: int
     colluders: int | None = None
 
 
@@ -80,13 +68,8 @@ class Sites(DataLocation):
     Attributes:
       all: Each of them.
       here: The numbers of those whose images this process has.
-      class_totals: `[classes]` training images of all sites. None unless balanced class weights need
-        them, because sites otherwise keep these numbers to themselves.
+      class_totals: `[classes]` training images of all sites, if a real site has summed them.
       patients: `[sites]` numbers of patients in the training images. None unless they are protected.
-      exchange: Moves messages between the sites while they train. Without it, sums and means are over
-        the sites in this process.
-      keeps_scores: Whether a real site keeps its test scores to itself.
-      repeats_start: Whether an earlier process of a real site may have sent its private sums already.
       batch_sizes: The values of --site_batch_size, by the number of a site in this process.
       min_sites: The value of --min_sites, for which the default batch size allows.
     """
@@ -94,10 +77,7 @@ class Sites(DataLocation):
     all: tuple[Site, ...]
     here: tuple[int, ...]
     class_totals: np.ndarray | None = dataclasses.field(default=None, compare=False)
-    exchange: Exchange | None = dataclasses.field(default=None, compare=False)
     patients: np.ndarray | None = dataclasses.field(default=None, compare=False)
-    keeps_scores: bool = False
-    repeats_start: bool = False
     batch_sizes: Mapping[int, int] = dataclasses.field(default_factory=dict, hash=False)
     min_sites: int | None = None
 
@@ -110,75 +90,17 @@ class Sites(DataLocation):
         return tuple(sorted({name for site in self.all for name in site.classes}, key=order))
 
     @property
-    def of_agents(self) -> np.ndarray:
-        """`[agents]` the site of each agent."""
-        return np.repeat(np.arange(len(self.all)), [site.agents for site in self.all])
-
-    @property
-    def agents_here(self) -> np.ndarray:
-        """The agents of the sites in this process."""
-        return np.flatnonzero(np.isin(self.of_agents, self.here))
-
-    def shard_sizes(self, held: partition.Partition) -> list[list[int]]:
-        """Returns, for each site, the number of training images of each of its agents."""
-        return [held.sizes[self.of_agents == site].tolist() for site in range(len(self.all))]
-
-    def fit_classifier(
-        self, features: np.ndarray, labels: np.ndarray, num_classes: int
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Each site computes sums over its own samples, and only their totals are shared."""
-        if (exchange := self.exchange) is None:
-            return super().fit_classifier(features, labels, num_classes)
-        images = np.array([self.all[site].images for site in self.here])
-        views = len(labels) // images.sum()
-        ends = np.cumsum(images)[:-1] * views
-        shards = list(zip(np.split(features, ends), np.split(labels, ends), strict=True))
-
-        def total(parts: Sequence[np.ndarray]) -> np.ndarray:
-            by_site = {site: [part] for site, part in zip(self.here, parts, strict=True)}
-            return total_of_all_sites(exchange, "initial classifier", by_site)[0]
-
-        return ridge.fit_shards(shards, num_classes, total)
-
-    @property
     def total_noise(self) -> float:
         """The variance of a private total of all sites, in units of the full noise of one agent."""
         most = max(site.colluders or 0 for site in self.all)
         share = share_of_noise(len(self.all), most)
-        return sum(site.agents if site.colluders is None else share for site in self.all)
-
-    def noise_share(self, mechanism: Mechanism) -> float:
-        """A real site that computes a sum on its own adds all the noise."""
-        if self.exchange is not None:
-            return self.exchange.noise_share
-        return mechanism.noise_share if len(self.here) == len(self.all) else 1.0
-
-    def add_private_sums(
-        self, by_agent: Mapping[int, Sequence[np.ndarray]], std: float
-    ) -> list[np.ndarray]:
-        """The first array has the noise, and the other two are public."""
-        add = super().add_private_sums
-        if self.exchange is None:
-            return add(by_agent, std)
-        by_site = {
-            site: add({k: x for k, x in by_agent.items() if self.of_agents[k] == site}, std)
-            for site in self.here
-        }
-        if self.exchange.colluders is None:
-            return total_of_all_sites(self.exchange, "feature mean", by_site, Protection.PRIVATE)
-        self.exchange.require_all_sites()
-        groups = [with_shared_noise([0], std, len(self.all)), Group([1, 2])]
-        return SecureSums(self.exchange, Protection.PRIVATE).total("feature mean", by_site, groups)
+        return sum(1 if site.colluders is None else share for site in self.all)
 
     def make_evaluation(self, usual: evaluation.Evaluation) -> SiteEvaluation:
-        return self.evaluation_with(usual.evaluator)
-
-    def evaluation_with(self, evaluator: Evaluator) -> SiteEvaluation:
         """The test images in this process are those of its sites, one site after another."""
-        site_of = np.repeat(self.here, [self.all[site].tests for site in self.here])
-        agents, tests = [site.agents for site in self.all], positions_by(site_of)
+        tests = positions_by(np.repeat(self.here, [self.all[site].tests for site in self.here]))
         return SiteEvaluation(
-            evaluator, agents, tests, self.batch_sizes, self.exchange, self.keeps_scores
+            {site: usual.evaluator.on(x, self.batch_sizes.get(site)) for site, x in tests.items()}
         )
 
     def describe_exchange(self, config: Config, network: Network) -> str:
@@ -192,9 +114,15 @@ def sites_of(run: Run) -> Sites:
     return run.data.sites
 
 
-def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
+def scoring_of(run: Run) -> SiteEvaluation:
+    """Returns the evaluation of a run that has sites."""
+    assert isinstance(run.evaluation, SiteEvaluation)
+    return run.evaluation
+
+
+def load(config: Config, class_names: tuple[str, ...], is_real_site: bool) -> Dataset:
     """The images of which a run directory of sites tells, with the classes of all sites."""
-    if config.process_id is not None:
+    if is_real_site:
         own = [site_images.read_site(config, Path(config.data_dir or ""))]
     elif config.agents == 1:  # The report on images without sites.
         own = list(site_images.read_folder(config).values())
@@ -211,46 +139,33 @@ def load(config: Config, class_names: tuple[str, ...]) -> Dataset:
 def agree(config: Config, own: Sequence[Dataset], names: Sequence[str]) -> Sites:
     """Checks that the sites of a simulation are about to train the same model, and describes them.
 
-    The sites have these images and names, and each has `config.agents` agents.
+    The sites have these images and names.
     """
     pairs = zip(names, own, strict=True)
     hosts.check_equal({name: must_agree(config, dataset) for name, dataset in pairs})
-    facts = [facts_of(config, dataset) for dataset in own]
+    facts = [facts_of(config, dataset, len(dataset.train_labels)) for dataset in own]
     return from_facts(config, names, facts, here=range(len(own)))
 
 
-def facts_of(config: Config, dataset: Dataset) -> dict[str, Any]:
-    """Returns everything that a site tells all other sites about its images."""
-    counts = np.bincount(dataset.train_labels, minlength=len(dataset.class_names))
+def facts_of(config: Config, dataset: Dataset, images: int) -> dict[str, Any]:
+    """Returns everything that a site tells all other sites, if it trains on so many of its images."""
     facts = {
         "classes": list(dataset.class_names),
-        "images": len(dataset.train_labels),
+        "images": images,
         "tests": len(dataset.test_labels),
-        "agents": config.agents,
-        "class_counts": counts.tolist() if disclosure.sends_class_counts(config) else [],
     }
     is_default = config.dp_epsilon is not None and config.dp_unit is None
     if config.dp_unit == PATIENT or (is_default and image_adapter.has_patients(dataset)):
-        if config.agents > 1:
-            raise ValueError(
-                "To protect patients, a site must have one agent, so that each patient's images stay "
-                "together. Remove --agents."
-            )
         groups = require_patients(image_adapter.groups_of(dataset), "one of the sites")
         facts["patients"] = len(np.unique(groups))
     if (colluders := colluders_of(config.dp_noise, config.dp_colluders)) is not None:
-        if config.agents > 1:
-            raise ValueError(
-                "--dp_noise=shared requires one agent per site, because a site knows the noise of all "
-                "its agents. Remove --agents."
-            )
         facts["colluders"] = colluders
     return facts
 
 
 def is_valid_facts(facts: Any) -> bool:
     """Whether a value from another site could be a result of `facts_of`."""
-    types = {"classes": list, "images": int, "tests": int, "agents": int, "class_counts": list}
+    types = {"classes": list, "images": int, "tests": int}
     optional = [
         key for key in ("patients", "colluders") if isinstance(facts, dict) and key in facts
     ]
@@ -258,10 +173,8 @@ def is_valid_facts(facts: Any) -> bool:
         has_fields(facts, types | dict.fromkeys(optional, int))
         and 0 < facts.get("patients", 1) <= facts["images"]
         and all(type(name) is str for name in facts["classes"])
-        and 0 < facts["agents"] <= facts["images"] <= _MAX_IMAGES
+        and 0 < facts["images"] <= _MAX_IMAGES
         and 0 <= facts["tests"] < 2**31
-        and len(facts["class_counts"]) in (0, len(facts["classes"]))
-        and all(type(count) is int and 0 <= count < 2**31 for count in facts["class_counts"])
     )
 
 
@@ -269,15 +182,14 @@ def from_facts(
     config: Config, names: Sequence[str], facts: Sequence[Mapping[str, Any]], here: Sequence[int]
 ) -> Sites:
     """Returns the sites with these names and `facts_of`, after checking that their classes fit."""
+    for name, own in zip(names, facts, strict=True):
+        if not is_valid_facts(own):
+            raise ValueError(
+                f"The description of the images at {name} is invalid. Check that all sites run the "
+                "same release of ccl_jax."
+            )
     every = tuple(
-        Site(
-            name,
-            tuple(own["classes"]),
-            own["images"],
-            own["tests"],
-            own["agents"],
-            own.get("colluders"),
-        )
+        Site(name, tuple(own["classes"]), own["images"], own["tests"], own.get("colluders"))
         for name, own in zip(names, facts, strict=True)
     )
     if config.secure_sums:
@@ -292,32 +204,7 @@ def from_facts(
             f"All images belong to the class {known.class_names[0]!r}. A classifier needs at least two "
             "classes: put the images of each class into a folder of their own."
         )
-    if disclosure.sums_class_counts(config) and len(here) < len(every):
-        # The step must be equal at all sites; see `balanced_weights`.
-        return dataclasses.replace(known, class_totals=np.ones(len(known.class_names), int))
-    if not disclosure.sends_class_counts(config):
-        return known
-    totals = dict.fromkeys(known.class_names, 0)
-    for own in facts:
-        for name, count in zip(own["classes"], own["class_counts"], strict=False):
-            totals[name] += count
-    return dataclasses.replace(known, class_totals=np.array(list(totals.values())))
-
-
-class _PlanOfSites(Plan):
-    """One device, which computes the agents of the sites in this process, one site at a time."""
-
-    def __init__(self, agents: np.ndarray) -> None:
-        super().__init__()
-        self._agents = agents
-
-    def agents_here(self, agents: int) -> np.ndarray:
-        return self._agents
-
-
-def make_plan(sites: Sites) -> Plan:
-    """Returns the placement of the agents of the sites in this process."""
-    return _PlanOfSites(sites.agents_here)
+    return known
 
 
 def must_agree(config: Config, dataset: Dataset | None) -> dict[str, Any]:
@@ -338,29 +225,33 @@ def must_agree(config: Config, dataset: Dataset | None) -> dict[str, Any]:
     }
 
 
-def share(config: Config, own: Sequence[Dataset], sites: Sites) -> run_data.Data:
-    """The data of a run as this process knows them; the images of a site are shared by its agents.
+def share(
+    config: Config, own: Sequence[Dataset], sites: Sites, trained: np.ndarray | None = None
+) -> run_data.Data:
+    """Returns the data of a run as this process knows them.
 
-    Agents elsewhere hold as many images, of which nothing is known: positions behind those of `own`. The
-    agents of `config` are those of all sites.
+    Args:
+      config: The settings.
+      own: The images of the sites in this process. Those of other sites get later positions.
+      sites: All sites.
+      trained: The positions of the images on which a real site trains; by default, all of them.
     """
-    order = sorted(range(len(sites.all)), key=lambda number: number not in sites.here)
-    ends = np.cumsum([sites.all[number].images for number in order])
-    starts = dict(zip(order, [0, *ends[:-1]], strict=True))
-    held = []
-    for number, site in enumerate(sites.all):
-        parts = divide_site(site.images, site.agents, config.seed, number)
-        held += [part + starts[number] for part in parts]
+    lengths = {number: len(x.train_labels) for number, x in zip(sites.here, own, strict=True)}
+    lengths |= {number: x.images for number, x in enumerate(sites.all) if number not in lengths}
+    starts = dict(zip(lengths, [0, *np.cumsum(list(lengths.values()))[:-1]], strict=True))
+    held = [shuffled(x.images, config.seed, k) + starts[k] for k, x in enumerate(sites.all)]
+    if trained is not None:
+        (site,) = sites.here
+        held[site] = trained[held[site]]
     every = partition.Partition("sites", tuple(held))
     batch_size, notes = choose_batch_size(config, every, sites)
     for size in sites.batch_sizes.values():
         check_site_batch_size(config.replace(batch_size=batch_size), size)
     dataset = _join(own, sites.class_names)
-    agents = sites.agents_here
-    known = partition.Partition("sites", tuple(held[agent] for agent in agents))
+    known = partition.Partition("sites", tuple(held[site] for site in sites.here))
     domains = np.repeat(sites.here, [len(each.train_labels) for each in own])
     report = image_adapter.describe(known, dataset, domains, np.zeros(len(domains), bool))
-    report |= {"agents": agents, "domains": [site.name for site in sites.all]}
+    report |= {"agents": sites.here, "domains": [site.name for site in sites.all]}
     if sites.batch_sizes:
         report["site_batch_sizes"] = sorted(sites.batch_sizes.items())
     notes = [
@@ -382,7 +273,7 @@ def choose_batch_size(
         return usual, []  # The note suggests a smaller size, which hides the examples less well.
     if not config.secure_sums or config.dp_epsilon is not None:
         return usual, notes
-    size, of_masks = defaults.masked_batch_size(usual, sites.shard_sizes(held), sites.min_sites)
+    size, of_masks = defaults.masked_batch_size(usual, held.sizes, sites.min_sites)
     return size, of_masks or notes
 
 
@@ -392,9 +283,9 @@ def check_site_batch_size(config: Config, size: int) -> None:
     site_batches.checked_size("--site_batch_size", size, config.batch_size or size)
 
 
-def divide_site(images: int, agents: int, seed: int, site: int) -> tuple[np.ndarray, ...]:
-    """Returns the positions of the training images of each agent of the site with this number."""
-    return partition.iid(np.zeros(images, np.int32), agents, randomness.seed_of(seed, site)).indices
+def shuffled(images: int, seed: int, site: int) -> np.ndarray:
+    """Returns the positions of the training images of the site with this number, in a random order."""
+    return partition.iid(np.zeros(images, np.int32), 1, randomness.seed_of(seed, site)).indices[0]
 
 
 def _join(own: Sequence[Dataset], names: tuple[str, ...]) -> Dataset:
@@ -430,7 +321,7 @@ def _join_users(own: Sequence[Dataset]) -> np.ndarray | None:
 def epochs_between_evaluations(data: run_data.Data) -> int:
     """As often as evaluations take under a tenth of the time, wherever that is longest."""
     assert isinstance(data.sites, Sites)
-    most = max((site.agents + 1) * site.tests / site.agents for site in data.sites.all)
+    most = 2 * max(site.tests for site in data.sites.all)  # The own and the consensus model.
     steps = feeds.steps_per_epoch(data.partition, data.batch_size)
     return evaluation.interval(3 * steps * data.batch_size, most)
 
@@ -440,15 +331,16 @@ def results(summary: Mapping[str, Any], sites: Sites) -> str:
 
     def percentages(ending: str, consensus: str) -> list[str]:
         names = (f"local_accuracy_{ending}", f"local_balanced_accuracy_{ending}", consensus)
-        # An absent or private site has no result.
         values = np.array([summary.get(name) for name in names], float)
         return ["" if np.isnan(value) else f"{100 * value:.2f}%" for value in values]
 
+    is_simulation = len(sites.here) == len(sites.all)
     rows = [
         (site.name, f"{site.tests:,}", *percentages(f"site_{k}", f"consensus_accuracy_site_{k}"))
         for k, site in enumerate(sites.all)
+        if k in sites.here
     ]
-    if not sites.keeps_scores:
+    if is_simulation:
         rows += [("mean", "", *percentages("mean", "consensus_accuracy"))]
     header = (
         "accuracy on the site's own test images",
@@ -457,7 +349,7 @@ def results(summary: Mapping[str, Any], sites: Sites) -> str:
         "own model, balanced",
     )
     table = text_table((*header, "consensus model"), rows)
-    if sites.keeps_scores:
+    if not is_simulation:
         table += "\nEach site keeps its test scores to itself."
     return table
 

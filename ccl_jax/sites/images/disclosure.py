@@ -1,77 +1,87 @@
-"""The information that a site discloses to the other sites, given the settings of a run."""
+"""The information that a site with images discloses to the other sites."""
+
+import dataclasses
+from collections.abc import Sequence
 
 from ccl_jax import privacy
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.network import Network
 from ccl_jax.runs.adapters.images import first_classifier
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import run_data
+from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.sites import defaults
+from ccl_jax.sites._transport import frames
 from ccl_jax.sites.driver import consent, disclosure
-from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.disclosure import Content, Disclosure
+from ccl_jax.sites.joint_run import messages
 
 
-def keeps_scores(config: Config) -> bool:
-    """Whether real sites with these settings keep their test scores to themselves."""
-    return (config.secure_sums or config.dp_epsilon is not None) and not config.dp_share_scores
+class ImageMessages(messages.Messages):
+    """Describes the messages for the settings of a run on images."""
+
+    def of_preparation(self) -> list[Content]:
+        return [*_of_classes(self.config), *_of_features(self.config, self.is_masked)]
+
+    def remedy(self) -> str:
+        flags = defaults.private_flags(self.config)
+        return consent.remedy_of(flags + [consent.CLASSES_FLAG] * (self.config.class_names is None))
+
+    def of_facts(self) -> Disclosure:
+        """Returns the messages with which the sites tell each other their `description.facts_of`."""
+        return self.of_sum(*_of_classes(self.config))
+
+    def of_run(self, data: Data, noisy_features: Sequence[int] = ()) -> Disclosure:
+        """Returns the messages of a run that has been built, given any sum that centring has sent."""
+        if data.guarantee is None:
+            return self.planned
+        statistics = _id_of_statistics(data, noisy_features)
+        return messages.with_guarantee(self.planned, data, data.guarantee.unit, statistics)
+
+    def of_noisy_features(self, data: Data, noisy_features: Sequence[int]) -> Disclosure:
+        """Returns the messages of the sum for centring, with the cost of all statistics so far."""
+        mechanism, guarantee, terms = data.privacy, data.guarantee, data.terms
+        assert mechanism is not None and guarantee is not None and terms is not None
+        so_far = dataclasses.replace(mechanism, steps=mechanism.centring_steps, centring_steps=0)
+        statistics = _id_of_statistics(data, noisy_features)
+        spending = privacy.Spending(so_far, guarantee.unit, terms.copies, statistics)
+        sent = self.of_sum(*_of_features(self.config, self.is_masked))
+        return sent.with_guarantee(guarantee, spending)
 
 
-def sends_class_counts(config: Config) -> bool:
-    """Whether a site tells the others its own number of images per class."""
-    return config.class_weights == BALANCED and not sums_class_counts(config)
-
-
-def sums_class_counts(config: Config) -> bool:
-    """Whether the sites sum masked or noisy numbers of images per class when the run starts."""
-    return config.class_weights == BALANCED and (
-        config.secure_sums or config.dp_epsilon is not None
-    )
-
-
-def of_run(config: Config, connection: Connection) -> Disclosure:
-    """Returns the messages of a real site's run; `agents` counts those of all sites."""
-    steps = defaults.disclosure_of_steps(config, connection)
-    flags = defaults.private_flags(config)
-    flags += [consent.CLASSES_FLAG] * (config.class_names is None)
-    flags += ["--nodp_share_scores"] * config.dp_share_scores
-    return steps._replace(
-        contents=[*steps.contents, *_besides_steps(config)], remedy=consent.remedy_of(flags)
-    )
-
-
-def with_guarantee(planned: Disclosure, data: run_data.Data) -> Disclosure:
-    """Completes the result of `of_run`, once the run is built for all sites."""
-    if data.privacy is None or data.guarantee is None or data.terms is None:
-        return planned
-    spending = privacy.Spending(data.privacy, data.guarantee.unit, data.terms.copies)
-    return planned.with_guarantee(data.guarantee, spending)
+def of_classifier(is_masked: bool) -> Content:
+    """Returns the content of the sums from which the sites fit the initial classifier."""
+    name = "sums of features for the initial classifier"
+    return Content(name, is_masked, "the features of single images")
 
 
 def describe_exchange(config: Config, network: Network) -> str:
-    """Lists everything that a site sends; the step must have been traced."""
+    """Lists everything that a real site would send; the step must have been traced."""
     sizes = [f"{name} ({size:,} bytes)" for name, size in network.sizes.items()]
     text = f"In each exchange, every neighbour receives: {', '.join(sizes) or 'nothing'}."
     if config.secure_sums:
         text += " All sums are masked, so the other sites learn only their totals."
-    if names := [content.name for content in _besides_steps(config)]:
-        text += f" The sites also send: {'; '.join(names)}."
-    text += " At the end, all sites receive the mean of all models."
-    return text + " Test scores stay at each site." * keeps_scores(config)
-
-
-def _besides_steps(config: Config) -> list[Content]:
-    contents, is_masked = [], config.secure_sums
-    if config.class_names is None:
-        contents.append(disclosure.CLASS_NAMES._replace(is_early=True))
+    contents = [*_of_classes(config), *_of_features(config, config.secure_sums)]
     if config.class_weights == BALANCED:
-        counts = disclosure.of_class_counts(is_masked, is_private=config.dp_epsilon is not None)
-        contents.append(counts._replace(is_early=sends_class_counts(config)))
+        is_private = config.dp_epsilon is not None
+        contents.append(disclosure.of_class_counts(config.secure_sums, is_private))
+    if contents:
+        text += f" The sites also send: {'; '.join(content.name for content in contents)}."
+    return f"{text} At the end, all sites receive the mean of all models. Test scores stay at each site."
+
+
+def _of_classes(config: Config) -> list[Content]:
+    # They are early, because --check sends them too.
+    return [disclosure.CLASS_NAMES._replace(is_early=True)] * (config.class_names is None)
+
+
+def _of_features(config: Config, is_masked: bool) -> list[Content]:
     if config.dp_centring:
-        contents.append(Content("noisy sums of features", is_masked))
-    elif first_classifier.may_be_fitted(config):
-        name = "sums of features for the initial classifier"
-        contents.append(Content(name, is_masked, "the features of single images"))
-    if not keeps_scores(config):
-        contents.append(Content("test scores", risk="the scores of single test images"))
-    return contents
+        return [Content("noisy sums of features", is_masked)]
+    return [of_classifier(is_masked)] * first_classifier.may_be_fitted(config)
+
+
+def _id_of_statistics(data: Data, noisy_features: Sequence[int]) -> str:
+    """The ledger recognises the sums of a run by the noise of the first one."""
+    if data.releases is not None:
+        return data.releases.id
+    return frames.checksum(list(noisy_features)) if noisy_features else ""

@@ -4,6 +4,7 @@
 on the same split.
 """
 
+import dataclasses
 import functools
 import json
 import math
@@ -18,6 +19,7 @@ from ccl_jax._core.settings import AUTO
 from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset
+from ccl_jax.devices import hosts
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.privacy import unmet_centring_requirement
@@ -28,12 +30,13 @@ from ccl_jax.runs.preparation import protection, run_data
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites import defaults
 from ccl_jax.sites.images import description
+from ccl_jax.training import gradient_noise
 from ccl_jax.training.secure_sums import FEWEST_SITES
 
 DEFAULTS = Config(
     dataset="folder",
     agents=1,
-    partition="iid",  # Of a site's images among its agents.
+    partition="iid",
     model="resnet8",
     lr=0.05,
     batch_size=0,
@@ -217,29 +220,36 @@ def _private_steps(config: Config, data: run_data.Data) -> int:
 def build(
     config: Config, own: Sequence[Dataset], names: Sequence[str], choose_epochs: bool
 ) -> preparation.Run:
-    """Prepares a run of sites that are all in this process, for the trainer's stacked step.
+    """Prepares a run of sites that are all in this process.
 
     Args:
-      config: The settings; `agents` is the number of agents of one site.
+      config: The settings.
       own: The images of the sites.
       names: The names of the sites.
       choose_epochs: Whether to replace `config.epochs` by `default_epochs`.
     """
-    return build_for(config, own, description.agree(config, own, names), choose_epochs, plan=None)
+    data = description.share(config, own, description.agree(config, own, names))
+    return build_on(config, data, choose_epochs, plan=None)
 
 
-def build_for(
-    config: Config,
-    own: Sequence[Dataset],
-    known: description.Sites,
-    choose_epochs: bool,
-    plan: Plan | None,
+def build_on(
+    config: Config, data: run_data.Data, choose_epochs: bool, plan: Plan | None
 ) -> preparation.Run:
-    """Like `build`, for sites that have agreed; `own` has the images of those in this process."""
-    config = config.replace(agents=len(known.of_agents))
-    data = description.share(config, own, known)
+    """Like `build`, for the result of `description.share`."""
+    config = config.replace(agents=data.partition.agents)
     if choose_epochs and not config.resume:
         config = config.replace(epochs=default_epochs(config, data))
     if config.eval_every == AUTO:
         config = config.replace(eval_every=description.epochs_between_evaluations(data))
     return api.build(config, plan=plan, data=data)
+
+
+def with_smaller_batches(run: preparation.Run) -> preparation.Run:
+    """Lets the slow sites of a simulation train on a subset of each batch, as real ones do."""
+    given, whole = description.sites_of(run).batch_sizes, run.data.padded_batch_size
+    sizes = tuple(min(given.get(site, whole), whole) for site in range(run.config.agents))
+    if min(sizes) == whole:
+        return run
+    if not run.parts.keeps_weights:
+        hosts.note(f"warning: {gradient_noise.WARNING}")
+    return dataclasses.replace(run, data=dataclasses.replace(run.data, agent_batch_sizes=sizes))

@@ -1,24 +1,24 @@
 """Tests a site and its task without training, for --check."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
 
-from ccl_jax.runs import preparation
 from ccl_jax.runs.adapters.tasks import TaskProblem, reading
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.storage.directory import RunDirectory, plain
+from ccl_jax.runs.preparation import Run
+from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import frames
-from ccl_jax.sites.driver import fingerprints, rehearsal, run_identity
+from ccl_jax.sites.driver import rehearsal
 from ccl_jax.sites.driver.connection import Connection
-from ccl_jax.sites.driver.life import Site
-from ccl_jax.sites.driver.site_log import SiteLog
-from ccl_jax.sites.driver.step.routing import graph_of_sites
+from ccl_jax.sites.driver.disclosure import Disclosure
+from ccl_jax.sites.joint_run import check as checking
+from ccl_jax.sites.joint_run import stopping
 from ccl_jax.sites.tasks import _disclosure, _setup
 from ccl_jax.sites.tasks._setup import Numbers
 
-_FACT_TYPES: dict[str, type] = {"agents": int, "examples": int, "validation": int}
+_FACT_TYPES: dict[str, type] = {"examples": int, "validation": int}
 
 
 def check(
@@ -26,25 +26,20 @@ def check(
 ) -> rehearsal.Findings:
     """Rehearses the start of `train`. Nothing is summed, so the task's sums cover only this site."""
     config = _setup.with_defaults(config, given, len(connection.entries))
-    config, connection = _setup.with_stopping(config, connection)
-    directory, messages = (
-        RunDirectory(config.workdir or ""),
-        _disclosure.Messages(config, connection),
-    )
-    rehearsal.check_disk(directory.path, needed_bytes=0)
+    config, connection = stopping.apply(config, connection)
+    messages = _disclosure.TaskMessages(config, connection)
+    rehearsal.check_disk(RunDirectory(config.workdir or "").path, needed_bytes=0)
     place = _setup.site_of(config, connection)._replace(is_check=True)
     dataset = _setup.read(config, connection, place)
-    dataset, stopping = _setup.hold_out(config, dataset, connection)
-    facts = {
-        "agents": 1,
+    dataset, held_out = _setup.hold_out(config, dataset, connection)
+    own_facts = {
         "examples": dataset.select(config.split_rules()).train.size,
-        "validation": stopping.examples.size if stopping else 0,
+        "validation": held_out.examples.size if held_out else 0,
     }
+    planned = messages.of_run(dataset)
 
-    def prepare(entries: run_identity.Entries) -> dict[str, Any]:
-        known = dict(zip(connection.names, (entry["facts"] for entry in entries), strict=True))
-        sizes = np.array([x["examples"] for x in known.values()])
-        held_out = [x["validation"] for x in known.values()]
+    def build(facts: Sequence[checking.Facts]) -> tuple[Run, Disclosure]:
+        sizes = np.array([x["examples"] for x in facts])
 
         def count(config: Config, problem: TaskProblem) -> Numbers:
             return {
@@ -53,28 +48,14 @@ def check(
                 "classes": np.ones(len(problem.class_names) or 1, int),
             }
 
-        joint = dataset.for_rows(int(sizes.sum()) + sum(held_out))
-        run = _setup.build(
-            reading.with_choices(config, joint, given), given, joint, connection, count
-        )
-        site.declare(messages.with_guarantee(site.disclosure, run.data))
-        return {}
+        joint = dataset.for_rows(sum(x["examples"] + x["validation"] for x in facts))
+        chosen = reading.with_choices(config, joint, given)
+        run = _setup.build(chosen, given, joint, connection, count)
+        return run, messages.with_guarantee(planned, run.data)
 
-    settings: dict[str, Any] = {"program": "the check of a task", **fingerprints.versions()}
-    settings["early_stopping"] = stopping and stopping.epochs
-    site = Site(
-        connection,
-        directory,
-        SiteLog(None),
-        graph=graph_of_sites(preparation.make_topology(config), np.arange(config.agents)),
-        settings=plain(settings | _setup.must_agree(config, code, dataset)),
-        record=None,
-        is_valid_facts=_is_valid_facts,
-        has_common_state=False,
-        disclosure=messages.of_run(dataset),
-    )
-    own = run_identity.OwnData("", facts, {}, connection)
-    return rehearsal.check(site, own, prepare, all_have_data=True)
+    settings = _setup.must_agree(config, connection, code) | _setup.schema_of(dataset)
+    plan = checking.Plan(settings, planned, own_facts, _is_valid_facts, build)
+    return checking.rehearse(config, connection, plan)
 
 
 def _is_valid_facts(facts: Any) -> bool:

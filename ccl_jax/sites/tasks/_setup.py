@@ -21,10 +21,8 @@ from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites import defaults
 from ccl_jax.sites._transport import frames
 from ccl_jax.sites._transport.comparison import fingerprint
-from ccl_jax.sites.driver import (
-    run_identity,
-)
 from ccl_jax.sites.driver.connection import Connection
+from ccl_jax.sites.joint_run import stopping
 from ccl_jax.training import private_step
 
 Numbers = Mapping[str, np.ndarray]
@@ -32,8 +30,6 @@ Numbers = Mapping[str, np.ndarray]
 
 # These settings can be paths, which may differ between sites. The sites compare the graph itself.
 _PATHS = ("topology", "latency_ms")
-
-_VALIDATION = 0.2
 
 
 def simulated(config: Config, given: Collection[str], min_sites: int | None) -> tuple[Config, Any]:
@@ -54,12 +50,7 @@ def simulated(config: Config, given: Collection[str], min_sites: int | None) -> 
 
 def with_defaults(config: Config, given: Collection[str], sites: int) -> Config:
     """Chooses the method for one agent per site, and checks the settings before any site waits."""
-    if "agents" in given and config.agents != sites:
-        raise ValueError(
-            f"--agents is {config.agents}, but a task has one agent at each of the {sites} sites. "
-            "Remove --agents."
-        )
-    config = defaults.with_masks(config.replace(agents=1, resume=False), given, sites)
+    config = defaults.with_masks(config.replace(resume=False), given, sites)
     config = config.replace(agents=sites)
     api.check_settings(config)
     algorithm = Objects().make_algorithm(config)
@@ -77,33 +68,23 @@ def _pinned(config: Config) -> Config:
     return pinning.pin(config)
 
 
-def with_stopping(config: Config, connection: Connection) -> tuple[Config, Connection]:
-    """With early stopping, moves --validation to the site's flags, which keeps the test examples."""
-    if "early_stopping" not in connection.flags:
-        return config, connection
-    if config.dp_epsilon is not None:
-        raise ValueError(
-            "--early_stopping needs the validation losses of all sites, which differential privacy "
-            "does not cover. Remove it, or --dp_epsilon."
-        )
-    saved = run_identity.saved_flags(RunDirectory(config.workdir or ""))
-    fraction = config.validation or saved.get("validation", _VALIDATION)
-    flags = {**connection.flags, "validation": fraction}
-    return config.replace(validation=0.0), dataclasses.replace(connection, flags=flags)
-
-
-def must_agree(config: Config, code: Collection[str], dataset: tasks.TaskDataset) -> dict[str, Any]:
-    """Returns the values that the sites compare in addition to those of `train_at_site`."""
-    settings = provenance.shared_settings(config)
+def must_agree(config: Config, connection: Connection, code: Collection[str]) -> dict[str, Any]:
+    """Returns the values that must be equal at all sites, and are known before the task reads."""
+    settings = provenance.shared_settings(config) | stopping.shared_settings(config, connection)
     own = {*MAY_DIFFER, *_PATHS, *privacy.OF_EACH_SITE}
     shared = {name: settings[name] for name in settings.keys() - own}
     shared |= provenance.shared_model(TaskProblem.identify_model(config))
-    preprocessing = dataset.preprocessing or {}
-    if dataset.is_public or (dataset.is_table and "schema" in preprocessing):
-        agreed = preprocessing if dataset.is_public else preprocessing["schema"]
-        shared["the schema"] = fingerprint(frames.checksum(agreed), [])
     checksum = fingerprint(frames.checksum(sorted(set(code))), [])
     return dict(sorted(shared.items())) | {"the code of the task": checksum}
+
+
+def schema_of(dataset: tasks.TaskDataset) -> dict[str, Any]:
+    """Returns the further value that must be equal at all sites, if the task has a schema."""
+    preprocessing = dataset.preprocessing or {}
+    if not (dataset.is_public or (dataset.is_table and "schema" in preprocessing)):
+        return {}
+    agreed = preprocessing if dataset.is_public else preprocessing["schema"]
+    return {"the schema": fingerprint(frames.checksum(agreed), [])}
 
 
 def site_of(config: Config, connection: Connection) -> tasks.Site:
@@ -179,7 +160,7 @@ def _batch_size(
     usual = run_data.batch_size_for(config, length.steps if length else None, examples)
     if "batch_size" in given or not config.secure_sums or config.dp_epsilon is not None:
         return usual
-    size, notes = defaults.masked_batch_size(usual, examples[:, None].tolist(), min_sites)
+    size, notes = defaults.masked_batch_size(usual, examples, min_sites)
     for note in notes:
         hosts.note(f"note: {note}")
     return size

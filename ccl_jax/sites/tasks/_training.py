@@ -1,54 +1,36 @@
-"""Sums what the run of a task needs, and trains it with `train_at_site`."""
+"""Sums what the run of a task needs, and trains it."""
 
 import dataclasses
+import functools
 from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
 
+from ccl_jax import tasks
 from ccl_jax.data.class_weights import BALANCED
 from ccl_jax.data.dataset import IMAGE
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import environment, hosts
-from ccl_jax.runs import preparation, trainer
+from ccl_jax.runs import preparation
 from ccl_jax.runs.adapters.tasks import TaskProblem, reading
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import Run, feeding, protection, provenance, run_data
+from ccl_jax.runs.preparation import Run, protection, run_data
 from ccl_jax.runs.storage import site_task_file
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.sites._transport.failures import Refusal
-from ccl_jax.sites.arrays import (
-    OrderedData,
-    TaskValues,
-    sum_over_sites,
-    train_at_site,
-)
-from ccl_jax.sites.driver import earlier_results, run_identity, stored_sums
 from ccl_jax.sites.driver.connection import Connection
-from ccl_jax.sites.driver.disclosure import Disclosure
-from ccl_jax.sites.driver.recording import Recording
+from ccl_jax.sites.joint_run import final_models, stopping, training
+from ccl_jax.sites.joint_run.sums import Sums, has_begun, starting_again
 from ccl_jax.sites.tasks import _disclosure, _scores, _setup
 from ccl_jax.sites.tasks._setup import Numbers
 from ccl_jax.training.progress import Row
 
 PyTree = Any
 
-# The arguments of `train_at_site` that `sum_over_sites` has as well.
-_OF_SUMS = (
-    "sites",
-    "name",
-    "key",
-    "listen",
-    "patience",
-    "proxy",
-    "trust_peers",
-    "ledger",
-    "dp_total_epsilon",
-)
-
 _NUMBERS = "numbers-of-examples"
 
 
+@starting_again
 def train(
     config: Config,
     given: Collection[str],
@@ -70,126 +52,83 @@ def train(
     """
     environment.keep_programs(config.compile_cache)
     config = _setup.with_defaults(config, given, len(connection.entries))
-    config, connection = _setup.with_stopping(config, connection)
-    directory, number = RunDirectory(config.workdir or ""), connection.site
-    has_begun = (directory.path / run_identity.SITE_FILE).exists()
-    if not has_begun:
-        _forget_sums(directory)
-    messages = _disclosure.Messages(config, connection)
-    recording = Recording(connection, directory.path)
-    place = {name: arguments[name] for name in _OF_SUMS if name in arguments}
-    place |= {"topology": preparation.make_topology(config), "workdir": directory.path}
-
-    def refusal_of(run: Disclosure) -> Refusal | None:
-        # A run that has begun has all its sums, and `train_at_site` refuses it if necessary.
-        return None if has_begun else recording.refusal(run)
-
-    def total(values: PyTree, label: str, sent: Disclosure) -> PyTree:
-        refusal = refusal_of(messages.planned)
-        return sum_over_sites(TaskValues(values, sent, refusal), label=label, **place)
-
-    def exact_total(values: PyTree, call: int) -> PyTree:
-        return total(values, f"task-{call + 1}", messages.of_exact_sum())
-
-    def noisy_total(values: PyTree, label: str, unit: str) -> PyTree:
-        assert site.releases is not None
-        refusal = refusal_of(messages.of_budget(site.releases, unit))
-        if refusal is None:  # Stored statistics would tie the directory to the refused budget.
-            with directory.lock():
-                protection.save_releases(directory, site.releases)
-        sent = messages.of_noisy_sum(site.releases, unit)
-        return sum_over_sites(TaskValues(values, sent, refusal), label=label, **place)
-
-    def total_of_mean(values: PyTree, call: int, has_groups: bool) -> PyTree:
-        return noisy_total(values, f"task-{call + 1}", messages.unit(has_groups))
-
-    def count(config: Config, problem: TaskProblem) -> Numbers:
-        dataset, (sizes, classes) = problem.dataset, _own_numbers(config, problem, number)
-        if config.class_weights == BALANCED and config.dp_epsilon is None:
-            return total(sizes | classes, _NUMBERS, messages.of_class_counts())
-        numbers = total(sizes, _NUMBERS, messages.of_sum()) | classes  # The classes stay here.
-        if dataset.releases is None or not protection.has_noisy_classes(config):
-            return numbers
-        groups = None if config.dp_unit == IMAGE else dataset.train.groups
-        own = dataset.releases.class_counts(
-            protection.labels_of(problem), groups, len(classes["classes"])
-        )
-        noisy = noisy_total(own, "classes", messages.unit_of(dataset))
-        totals = dataset.releases.usable_counts(noisy, config.agents)
-        return {**numbers, "classes": np.ceil(totals).astype(int)}
-
-    site = _setup.site_of(config, connection)._replace(
-        total=exact_total, noisy_total=total_of_mean, sites=len(connection.entries)
-    )
-    if has_begun:
+    config, connection = stopping.apply(config, connection)
+    directory = RunDirectory(config.workdir or "")
+    is_resumed, messages = has_begun(directory), _disclosure.TaskMessages(config, connection)
+    sums = Sums(messages, connection, arguments, _setup.must_agree(config, connection, code))
+    site = _summing_site(config, connection, sums, messages)
+    if is_resumed:
         site = reading.continuing(directory, site)
     dataset = _setup.read(config, connection, site)
     config = reading.with_choices(config, dataset, given)
-    dataset, stopping = _setup.hold_out(config, dataset, connection)
+    dataset, held_out = _setup.hold_out(config, dataset, connection)
+    count = functools.partial(_count, connection.site, sums, messages)
     run = _setup.build(config, given, dataset, connection, count)
-    problem = _setup.problem_of(run)
-    for note in trainer.notes(run):
-        hosts.note(f"note: {note}")
     compares = connection.flags.get("alone", True)
-    if compares and not has_begun:
+    if is_resumed:
+        _check_examples(run)
+    elif compares:
         hosts.note(
             "note: Afterwards, this site also trains alone for comparison, which can take as long "
             "again. To skip that, pass --noalone."
         )
-    if stopping is not None:
-        # The sites have a common model only at the end of a round.
-        every = -(-run.data.steps_per_epoch // config.local_steps) * config.local_steps
-        arguments = {**arguments, "validation": stopping.examples, "validate_every": every}
-    # `train_at_site` refuses other settings for a run that has begun, whose files must then stay.
-    if has_begun:
-        _check_examples(run)
-    else:
-        _write_description(run, connection)
-    sent = messages.with_guarantee(messages.of_run(dataset), run.data)
-    params, model_state = problem.initial_variables()
+
+    problem = _setup.problem_of(run)
     config = config.replace(weights=run.config.weights, gossip_rate=run.config.gossip_rate)
-    step = dataclasses.replace(problem.parts_of(run), wants_masks=config.secure_sums).step
-    with preparation.as_in_training(config):
-        result = train_at_site(
-            step,
-            params,
-            _ordered_data(run, connection, sent, _setup.must_agree(config, code, dataset)),
-            model_state=model_state,
-            batch_size=None if run.privacy else run.data.padded_batch_size,
-            steps=run.steps,
-            seed=config.seed,
-            groups=run.data.protected_groups,
-            workdir=directory.path,
-            checkpoint_every=config.checkpoint_every * run.data.steps_per_epoch,
-            checkpoint_minutes=config.checkpoint_minutes,
-            progress=config.progress and not config.quiet,
-            **arguments,
+    params, model_state = problem.initial_variables()
+    setup = training.Setup(
+        dataclasses.replace(problem.parts_of(run), wants_masks=config.secure_sums),
+        params,
+        model_state,
+        examples=run.dataset.train,
+        validation=held_out.examples if held_out else None,
+        checksum=run.checksums["data"]["examples"],
+        disclosure=messages.with_guarantee(messages.of_run(dataset), run.data),
+        settings=_setup.must_agree(config, connection, code) | _setup.schema_of(dataset),
+        score=functools.partial(_scores.score, run),
+        given=run.dataset.given,
+    )
+    row, consensus, _, is_saved = training.train(run, setup, connection, arguments)
+    if compares and is_saved and "comparison" not in row:
+        with preparation.as_in_training(config):
+            row |= _scores.compare_with_alone(run, consensus, held_out)
+        directory.write_json(final_models.FILE, row)
+    return row
+
+
+def _summing_site(
+    config: Config, connection: Connection, sums: Sums, messages: _disclosure.TaskMessages
+) -> tasks.Site:
+    """Describes this site for its task, with the functions that sum over all sites."""
+    site = _setup.site_of(config, connection)
+
+    def total(values: PyTree, call: int) -> PyTree:
+        return sums.total(values, f"task-{call + 1}", messages.of_exact_sum())
+
+    def noisy_total(values: PyTree, call: int, has_groups: bool) -> PyTree:
+        assert site.releases is not None
+        return sums.noisy_total(
+            values, f"task-{call + 1}", site.releases, messages.unit(has_groups)
         )
-        ended = earlier_results.directory_of(directory, run.steps)
-        own, consensus, row = _scores.evaluate(run, result, ended)
-        if ended is not directory:
-            hosts.note(
-                f"note: The run in {directory.path} was extended, and keeps its later models. "
-                f"These scores are those after --epochs={config.epochs}, without personalization."
-            )
-            return row
-        _write_description(run, connection)
-        row = _scores.save(run, own, consensus, row, number)
-        if compares and "comparison" not in row:
-            row |= _scores.compare_with_alone(run, consensus, stopping)
-            directory.write_json(_scores.FILE, row)
-        return row
+
+    return site._replace(total=total, noisy_total=noisy_total, sites=len(connection.entries))
 
 
-def _forget_sums(directory: RunDirectory) -> None:
-    """Deletes the sums of a start that was refused, because the corrected command may change them.
-
-    If another site has begun the run meanwhile, this site receives the sums from it.
-    """
-    for label in (_NUMBERS, "classes", "task-*"):
-        for path in directory.path.glob(stored_sums.path_of(directory, label).name):
-            with directory.lock():
-                path.unlink()
+def _count(
+    site: int, sums: Sums, messages: _disclosure.TaskMessages, config: Config, problem: TaskProblem
+) -> Numbers:
+    """Returns the numbers of examples at all sites. Classes are summed only for balanced weights."""
+    dataset, (sizes, classes) = problem.dataset, _own_numbers(config, problem, site)
+    if config.class_weights == BALANCED and config.dp_epsilon is None:
+        return sums.total(sizes | classes, _NUMBERS, messages.of_class_counts())
+    numbers = sums.total(sizes, _NUMBERS, messages.of_sum()) | classes
+    if dataset.releases is None or not protection.has_noisy_classes(config):
+        return numbers
+    groups = None if config.dp_unit == IMAGE else dataset.train.groups
+    labels = protection.labels_of(problem)
+    counts = dataset.releases.class_counts(labels, groups, len(classes["classes"]))
+    totals = sums.noisy_class_totals(counts, dataset.releases, messages.unit_of(dataset))
+    return {**numbers, "classes": np.ceil(totals).astype(int)}
 
 
 def _check_examples(run: Run) -> None:
@@ -220,32 +159,3 @@ def _own_numbers(
         "protected": is_here * protection.count_protected(config, problem, data),
     }
     return sizes, {"classes": run_data.class_counts(problem, own)[0]}
-
-
-def _ordered_data(
-    run: Run, connection: Connection, sent: Disclosure, settings: Mapping[str, Any]
-) -> OrderedData:
-    sampler = feeding.make_sampler(run)
-
-    def order(epoch: int) -> tuple[np.ndarray, np.ndarray]:
-        rows, mask = sampler.rows_and_mask(epoch)
-        return rows[:, connection.site], mask[:, connection.site]
-
-    dataset, steps = run.dataset, run.data.steps_per_epoch
-    guarantee = run.data.guarantee
-    return OrderedData(
-        dataset.train, dataset.given, steps, order, sent, guarantee, settings, connection.flags
-    )
-
-
-def _write_description(run: Run, connection: Connection) -> None:
-    number = connection.site
-    _setup.problem_of(run).write_task(run)
-    if run.data.guarantee is not None:
-        run.directory.write_json("privacy.json", run.data.guarantee._asdict())
-    settings = dataclasses.asdict(run.config) | {"made_with": provenance.made_with()}
-    examples = run.checksums["data"]["examples"]
-    site_task_file.write(
-        run.directory,
-        site_task_file.SiteTaskFile(settings, connection.names[number], number, examples),
-    )

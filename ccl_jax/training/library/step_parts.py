@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -55,6 +56,8 @@ class StepParts(Procedure):
       num_classes: The argument of the same name.
       agents_at_once: The argument of the same name.
       wants_masks: The argument `secure_sums`, which real sites resolve if it is None.
+      constants: Large arrays that the model closes over. A real site passes them to its compiled step.
+      bind: Returns the model, given these arrays; None if it has none.
     """
 
     model: FunctionalModel
@@ -63,6 +66,8 @@ class StepParts(Procedure):
     num_classes: int | None = None
     agents_at_once: int | None = None
     wants_masks: bool | None = None
+    constants: PyTree = None
+    bind: Callable[[PyTree], FunctionalModel] | None = None
     _checked_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
     _warned_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
     _subset_forms: dict[tuple[str, ...], str] = dataclasses.field(default_factory=dict)
@@ -135,6 +140,10 @@ class StepParts(Procedure):
         network = copy.copy(self.network)
         vars(network).update(secure_sums=is_masked)  # The field is frozen.
         return dataclasses.replace(self, network=network)
+
+    def with_constants(self, constants: PyTree) -> "StepParts":
+        """Returns the parts whose model uses these `constants`, which may be traced."""
+        return self if self.bind is None else dataclasses.replace(self, model=self.bind(constants))
 
     def for_fingerprint(self) -> "StepParts":
         """Returns the parts without the arithmetic of compression, and without their learning rate.

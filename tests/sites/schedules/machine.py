@@ -1,8 +1,8 @@
 """Runs real sites in threads, with a network and disks that can fail.
 
-The command and `train_at_site` run unchanged, except for three things. Frames cross between sessions in
-memory instead of over gRPC. Compiled programs are shared between restarts.
-Polls and timeouts are shorter.
+Faults strike only at a connection or at a disk. Otherwise, the sites run unchanged, except for three
+things. Frames cross between sessions in memory instead of over gRPC. Compiled programs are shared
+between restarts. Polls and timeouts are shorter.
 """
 
 import ast
@@ -11,43 +11,30 @@ import dataclasses
 import errno
 import functools
 import threading
+import time
 from pathlib import Path
 
 import jax
 import numpy as np
 
-from ccl_jax import models, training
-from ccl_jax.devices import environment
 from ccl_jax.network import _sum_plan, _tiles
-from ccl_jax.runs import results, trainer
-from ccl_jax.runs.adapters.images import model as image_model
-from ccl_jax.runs.fitting import Fitter
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import directory, signals
 from ccl_jax.sites._transport import diagnosis, frames, link, node
-from ccl_jax.sites.arrays import _description, _function
+from ccl_jax.sites.arrays import _description, _function, _result, _run
 from ccl_jax.sites.driver import (
-    departure,
-    ending,
+    balancing,
+    call,
     fingerprints,
-    group,
-    history,
-    joint_sum,
-    model_mean,
-    protocols,
-    rehearsal,
+    ledger,
+    meeting,
+    outcomes,
     replicas,
-    start,
+    summing,
 )
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
-from ccl_jax.sites.driver.neighbors import Neighbors
 from ccl_jax.sites.driver.step import site_step
-from ccl_jax.sites.images.task import ImageTask
 from tests.sites.schedules import secrecy
-from tests.sites.schedules.plan import STEPS
-
-_FINAL_REPORT = frames.Label.of("final report", "").name
-_GRADIENTS = [frames.Label.of(name, "").name for name in ("gradients", "masked gradients")]
 
 # The schedule that is running, and the process that the calling thread belongs to.
 current = None
@@ -63,14 +50,14 @@ class Life:
     """One process of a site."""
 
     name: str
-    data_version: int
     is_serving: bool = False
     is_dead: bool = False
     signal: int = 0
+    call: int = 0
     node: "MemoryNode | None" = None
     thread: threading.Thread | None = None
     error: BaseException | None = None
-    calls: history.History = dataclasses.field(default_factory=history.History)
+    calls: outcomes.Outcomes = dataclasses.field(default_factory=outcomes.Outcomes)
 
     def check(self):
         if self.is_dead:
@@ -95,18 +82,14 @@ class MemoryNode(node.Node):
         if not peer or peer._is_closing.is_set() or not self._is_up(peer):
             return
         own = self._new_session(own_link, entry, "memory")
-        theirs = peer._new_session(peer.process.links[self.site], self.entries[self.site], "memory")
-        pumps = [
-            threading.Thread(target=sender._pump, args=arguments, daemon=True)
-            for sender, arguments in ((self, (own, theirs, peer)), (peer, (theirs, own, self)))
-        ]
-        for pump in pumps:
-            pump.start()
+        theirs = peer._new_session(peer.board.links[self.site], self.entries[self.site], "memory")
+        for sender, arguments in ((self, (own, theirs, peer)), (peer, (theirs, own, self))):
+            threading.Thread(target=sender._pump, args=arguments, daemon=True).start()
         while self._is_up(peer) and not (own.closed.wait(0.02) and theirs.closed.wait(0.02)):
             pass
-        for end, session in ((self, own), (peer, theirs)):
-            session.close()
-            end._sessions.discard(session)
+        own.close()
+        # The other end may notice a broken connection only after this site has dialled again.
+        threading.Timer(self.schedule.lag_seconds, theirs.close).start()
 
     def _is_up(self, peer):
         is_cut = self.schedule.is_cut(self.life.name, peer.life.name)
@@ -115,120 +98,36 @@ class MemoryNode(node.Node):
     def _pump(self, source, sink, peer):
         try:
             for frame in source.outgoing():
-                for event in _events(frames.decode(frame), self.site):
-                    self.schedule.happen(self.life, event)
+                self.schedule.happen(self.life, frames.Kind(frame[0]).name)
+                if self.schedule.is_slow(self.life.name, peer.life.name):
+                    time.sleep(0.02)
                 if not self._is_up(peer):
+                    source.close()
+                    time.sleep(self.schedule.lag_seconds)
                     break
                 sink.handle(frame)
-                self._observe_release(frames.decode(frame))
         except Exception as error:
             self.schedule.crashes.append(error)
         finally:
             sink.close()
 
-    def _observe_release(self, frame):
-        if isinstance(frame, frames.Chunk):
-            sender = (self.life.name, frame.key.step)
-            if attempt := self.schedule.attempts.get((*sender, bytes(frame.data))):
-                self.schedule.truth_of(self.process.roster.run_id).releases[sender].add(attempt)
-
-
-def _events(frame, site):
-    if isinstance(frame, frames.Control):
-        others = [x for key, x in frame.fields.get("statuses", {}).items() if key != str(site)]
-        is_ready = any(status["token"] for _, status in others)
-        return [frame.kind.name, *["another site is ready"] * is_ready]
-    return [f"step {frame.key.step}", *["final report"] * (frame.label.name == _FINAL_REPORT)]
-
-
-def _write(path, event):
-    """Called before a site writes into its run directory."""
-    names = [part for part in Path(path).parts if part.startswith("run-")]
-    if not names:
-        return
-    life = current.lives[names[-1].removeprefix("run-")]
-    current.happen(life, event)
-    life.check()
-    if current.is_disk_full(life.name):
-        raise OSError(errno.ENOSPC, "No space left on device")
-
 
 def install(patch):
     """Applies all changes with a `pytest.MonkeyPatch`."""
-    patch.setattr("ccl_jax.sites.driver.life.Node", MemoryNode)
+    patch.setattr(call, "Node", MemoryNode)
     patch.setattr(diagnosis, "explain", lambda *_: "")
     patch.setattr(node, "_REDIAL_SECONDS", 0.03)
-    patch.setattr(link, "_POLL_SECONDS", 0.03)
-    patch.setattr(start, "_POLL_SECONDS", 0.02)
-    patch.setattr(group, "_POLL_SECONDS", 0.02)
+    patch.setattr(link, "_POLL_SECONDS", 0.02)
+    patch.setattr(meeting, "_RETURN_SECONDS", 1.0)
     # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
-    patch.setattr(ending, "_FAREWELL_SECONDS", 2.5)
-    patch.setattr(joint_sum, "PATIENCE_SECONDS", 2.5)
-    patch.setattr("ccl_jax.sites.driver.neighbors._RETRY_SECONDS", 1.0)
-    patch.setattr(start, "_RETURN_SECONDS", 1.0)
-    patch.setattr(history, "of", lambda _: local.life.calls)
-    _install_small_parts(patch)
-    _install_short_logs(patch)
-    _install_rounding(patch)
-    _install_signals(patch)
+    for module in (call, summing, _run):
+        patch.setattr(module, "FAREWELL_SECONDS", 1.5)
+    _install_processes(patch)
     _install_disks(patch)
+    _install_small_parts(patch)
+    _install_other_processors(patch)
     _install_observers(patch)
-    secrecy.observe(patch, lambda masked: current.masked.append(masked))
     _install_caches(patch)
-    _serialize_parsing(patch)
-
-
-def _install_small_parts(patch):
-    """Small models are divided among the trees like large ones, so faults hit the middle of a sum."""
-    patch.setattr(_sum_plan, "_MIN_SHARE_BYTES", 4)
-    patch.setattr(_sum_plan, "_ENOUGH_PARTS", 4)
-    patch.setattr(_sum_plan, "_MIN_PART_BYTES", 4)
-    patch.setattr(_tiles, "_EFFICIENT_TILE_SIZE", 1100)
-
-
-def _install_short_logs(patch):
-    """With the feature "short logs", the sites behave as if their model were large."""
-
-    def shorten(protocol, *_):
-        if current.plan.feature == "short logs":
-            protocol._logged_steps = 1
-
-    _before(patch, protocols.GroupProtocol, "take_step", shorten)
-
-
-def _install_rounding(patch):
-    """At some sites, every step changes the last bits of the model and of the optimizer state."""
-    take_step = site_step.SiteStep.__call__
-
-    def perturb(x):
-        return x * np.float32(1 + 2**-22) if x.dtype == np.float32 else x
-
-    def step(self, state, item):
-        state, metrics = take_step(self, state, item)
-        if (names := current.plan.rounds_differently) and local.life.name in names:
-            params, algorithm = jax.tree.map(perturb, (state.params, state.algorithm))
-            state = state._replace(params=params, algorithm=algorithm)
-        return state, metrics
-
-    def afford(verifier, arrays):
-        # The runs are shorter than the usual interval between restorations.
-        return 5 if current.plan.rounds_differently else steps_to_afford(verifier, arrays)
-
-    steps_to_afford = replicas.Verifier._steps_to_afford
-    patch.setattr(site_step.SiteStep, "__call__", step)
-    patch.setattr(replicas.Verifier, "_steps_to_afford", afford)
-    patch.setattr(replicas, "_EXCHANGES_PER_COMPARISON", 2)
-
-
-def _serialize_parsing(patch):
-    """NumPy parses the headers of its files with `ast`, which is not thread-safe in Python 3.11."""
-    parse, lock = ast.parse, threading.RLock()
-
-    def parse_alone(*arguments, **options):
-        with lock:
-            return parse(*arguments, **options)
-
-    patch.setattr(ast, "parse", parse_alone)
 
 
 def _before(patch, owner, name, hook):
@@ -241,157 +140,121 @@ def _before(patch, owner, name, hook):
     patch.setattr(owner, name, hooked)
 
 
-def _install_signals(patch):
-    def stop_signals():
-        life = getattr(local, "life", None)
-        return contextlib.nullcontext(life.check if life else lambda: 0)
+def _install_processes(patch):
+    """Each thread has the memory and the signals of a process, and ends if it is killed."""
 
-    def before_start(_):
-        # The threads that offer earlier results belong to no life, and end with their node.
-        if hasattr(local, "life") and local.life.check():
+    def interrupt_sum(own_call):
+        if local.life.check() and own_call.disclosure.subject == "sum":
             raise KeyboardInterrupt
 
-    patch.setattr(signals, "stop_signals", stop_signals)
-    patch.setattr(trainer, "stop_signals", stop_signals)
-    _before(patch, Neighbors, "check_before_start", before_start)
-    _before(patch, joint_sum._AllSites, "_raise_if_ended", before_start)
-    _before(patch, joint_sum, "_unconfirmed", before_start)
-    _before(patch, departure, "_needs_delivery", lambda *_: local.life.check())
+    def parse_alone(*arguments, **options):
+        with parsing:
+            return parse(*arguments, **options)
+
+    patch.setattr(outcomes, "of", lambda _: local.life.calls)
+    patch.setattr(signals, "stop_signals", lambda: contextlib.nullcontext(local.life.check))
+    _before(patch, call.Call, "poll", interrupt_sum)
+    _before(patch, call.Call, "_must_tell", lambda *_: local.life.check())
+    # NumPy parses the headers of its files with `ast`, which is not thread-safe in Python 3.11.
+    parse, parsing = ast.parse, threading.RLock()
+    patch.setattr(ast, "parse", parse_alone)
 
 
 def _install_disks(patch):
-    def write_file(run, name, _):
-        _write(run.path, f"write {name}")
-
-    def write_checkpoint(saved, folder, arrays):
-        is_last = arrays[".step"] == STEPS
-        _write(folder, "write last checkpoint" if is_last else "write checkpoint")
+    def write(path, needs_space=True):
+        name = next(x for x in Path(path).parts if x.startswith("run-")).removeprefix("run-")
+        life = current.lives[name]
+        current.happen(life, "write")
+        life.check()
+        if needs_space and current.is_disk_full(name):
+            raise OSError(errno.ENOSPC, "No space left on device")
 
     patch.setattr("os.fsync", lambda _: None)
-    _before(patch, directory.RunDirectory, "write_text", write_file)
-    _before(patch, rehearsal, "check_disk", lambda path, _: _write(path, "write probe"))
     patch.setattr("ccl_jax.runs.checkpoints._sync", lambda *_: None)
-    _before(patch, directory.RunDirectory, "log", lambda run, _: _write(run.path, "write metrics"))
-    _before(patch, SiteCheckpoints, "_write_state", write_checkpoint)
+    _before(patch, directory.RunDirectory, "write_text", lambda run, *_: write(run.path))
+    _before(patch, directory.RunDirectory, "log", lambda run, _: write(run.path))
+    _before(patch, _result, "save_model", lambda path, *_: write(path))
+    _before(patch, SiteCheckpoints, "_write_state", lambda saved, *_: write(saved.path))
+    _before(patch, SiteCheckpoints, "drop", lambda saved, _: write(saved.path, needs_space=False))
     _before(patch, SiteCheckpoints, "save", lambda *_: current.back_up(local.life.name))
+
+
+def _install_small_parts(patch):
+    """Small models are divided among the trees like large ones, so faults hit the middle of a sum."""
+    patch.setattr(_sum_plan, "_MIN_SHARE_BYTES", 4)
+    patch.setattr(_sum_plan, "_ENOUGH_PARTS", 4)
+    patch.setattr(_sum_plan, "_MIN_PART_BYTES", 4)
+    patch.setattr(_tiles, "_EFFICIENT_TILE_SIZE", 1100)
+
+
+def _install_other_processors(patch):
+    """With the method "rounding", site b rounds differently. With "followers", site c is slow."""
+    take_step, steps_to_afford = site_step.SiteStep.__call__, replicas.Verifier._steps_to_afford
+
+    def perturb(x):
+        return x * np.float32(1 + 2**-22) if x.dtype == np.float32 else x
+
+    def step(self, state, item):
+        state, metrics = take_step(self, state, item)
+        if current.plan.method == "rounding" and local.life.name == "b":
+            params, algorithm = jax.tree.map(perturb, (state.params, state.algorithm))
+            state = state._replace(params=params, algorithm=algorithm)
+        return state, metrics
+
+    def afford(verifier, arrays):
+        # The runs are shorter than the usual interval between restorations.
+        return 5 if current.plan.method == "rounding" else steps_to_afford(verifier, arrays)
+
+    def measure(step, state, batch_size, may_follow):
+        return balancing.Speed(0.0001, 1.0 if local.life.name == "c" else 0.1, batch_size, 0.01)
+
+    patch.setattr(site_step.SiteStep, "__call__", step)
+    patch.setattr(replicas.Verifier, "_steps_to_afford", afford)
+    patch.setattr(replicas, "_EXCHANGES_PER_COMPARISON", 2)
+    patch.setattr(balancing, "measure", measure)
 
 
 def _install_observers(patch):
     """Records what really happens, for comparison with the sites' reports."""
-    receive_all = Neighbors._receive_all
 
-    def observe_messages(self, key, name, incoming):
-        received = receive_all(self, key, name, incoming)
-        truth = current.truth_of(self.process.roster.run_id)
-        truth.data_versions[local.life.name].add(local.life.data_version)
-        truth.heard.update((*edge, key.step) for edge in received)
-        truth.has_gaps |= len(received) < len(incoming)
-        return received
+    def observe_step(step, staged, state, item, communicate):
+        if not np.all(jax.tree.leaves(item)[0] == 1):  # A follower repeats updates without a batch.
+            local.life.check()
+            current.observe_step(local.life, int(state.step), step._exchange.members, item)
 
-    def observe_skip(self, neighbor, _):
-        truth = current.truth_of(self.process.roster.run_id)
-        truth.has_gaps = True
-        truth.rejoined_at[self.here[0]].add(self.links[neighbor].first_step)
+    def observe_message(group, *_):
+        if not getattr(group, "has_ledger_entry", False):
+            entries = ledger.read(group.call.connection.ledger).values()
+            run_id = group.call.board.own.run
+            group.has_ledger_entry = any(x.id == run_id and x.has_begun for x in entries)
+            assert group.has_ledger_entry or not run_id, (
+                "The ledger lacks a call that sends messages."
+            )
 
-    def observe_models(exchange, name, own):
-        if isinstance(exchange, Neighbors):  # The verdict also runs simulations.
-            truth = current.truth_of(exchange.process.roster.run_id)
-            leaves = jax.tree.leaves(own[exchange.here[0]])
-            truth.final_models[local.life.name].append([x[0] for x in leaves])
-
-    def observe_regrouping(self, *_):
-        current.truth_of(self.process.roster.run_id).has_regrouped = True
-
-    def observe_attempt(step, state, item):
-        has_data = any(x.dtype == bool and x.any() for x in jax.tree.leaves(item))
-        local.attempt = object() if has_data else None
-
-    def observe_gradient(_, message):
-        if message.label.name in _GRADIENTS:
-            content = (local.life.name, message.key.step, bytes(message.payload))
-            is_forwarded = any(other[1:] == content[1:] for other in list(current.attempts))
-            current.attempts.setdefault(content, None if is_forwarded else local.attempt)
-
-    patch.setattr(Neighbors, "_receive_all", observe_messages)
-    _before(patch, Neighbors, "skip_ahead", observe_skip)
-    _before(patch, link.Link, "rejoin", lambda *_: _observe_rejoin())
-    _before(patch, model_mean, "mean", observe_models)
-    _before(patch, group.Group, "form", observe_regrouping)
-    _before(patch, site_step.SiteStep, "__call__", observe_attempt)
-    _before(patch, link.Link, "send", observe_gradient)
-
-
-def _observe_rejoin():
-    current.truth_of(local.life.node.process.roster.run_id).has_gaps = True
+    _before(patch, site_step.SiteStep, "_run", observe_step)
+    _before(patch, meeting.Group, "send", observe_message)
+    secrecy.observe(patch, lambda masked: current.masked.append(masked))
 
 
 _programs, _compiling = {}, threading.RLock()
 
 
-def _once(key, compute):
-    with _compiling:
-        if key not in _programs:
-            _programs[key] = compute()
-        return _programs[key]
-
-
-def _key_of_program(parts, initial, site, *_):
-    return site, float(initial.params["base"]) if current.plan.feature else None
-
-
-def _key_of_description(program, arguments, shared, validation):
-    return str(program.frozen_digests), validation and validation.data.digest
-
-
 def _install_caches(patch):
-    compile_step, init_state, shapes = (
-        site_step.SiteStep._compile,
-        training.init_state,
-        models.shapes,
-    )
-    made_with, forward_bytes = provenance.made_with(), models.forward_bytes
-
-    def kind_of_run():
-        plan, is_secure = current.plan, current.plan.secure_sums
-        return plan.method, plan.names, plan.topology, plan.uses_function, plan.feature, is_secure
-
-    def cached_step(self, site, state):
-        sizes = tuple(
-            x.shape for x in jax.tree.leaves((self._program.constants, self._program.item))
-        )
-        program, self._copy_shapes = _once(
-            ("step", kind_of_run(), sizes),
-            lambda: (compile_step(self, site, state), self._copy_shapes),
-        )
-        return program
-
-    def cached_state(model, algorithm, network, objective, shape, key, *, params, **options):
-        def build(params):
-            return init_state(model, algorithm, network, objective, shape, key, params=params)
-
-        if params is None:
-            return _once(("state", kind_of_run()), lambda: build(None))
-        return _once(("state from a model", kind_of_run()), lambda: jax.jit(build))(params)
-
-    def cache(owner, name, key=lambda *_: None):
+    def cache(owner, name, key):
         compute = getattr(owner, name)
-        patch.setattr(
-            owner, name, lambda *x: _once((name, kind_of_run(), key(*x)), lambda: compute(*x))
-        )
 
-    cache(ImageTask, "_fingerprints")
-    cache(_description, "describe", key=_key_of_description)
-    cache(_function, "UserProgram", key=_key_of_program)
+        def cached(*arguments):
+            plan = current.plan
+            whole_key = (name, plan.method, plan.names, plan.topology, key(*arguments))
+            with _compiling:
+                if whole_key not in _programs:
+                    _programs[whole_key] = compute(*arguments)
+                return _programs[whole_key]
+
+        patch.setattr(owner, name, cached)
+
+    cache(site_step.SiteStep, "_compile", lambda step, _: str(step._item))
+    cache(_function, "UserProgram", lambda parts, initial, site, batch, steps, _: (site, steps))
+    cache(_description, "describe", lambda program, _, __, options: options and options.data.digest)
     patch.setattr(fingerprints, "versions", functools.cache(fingerprints.versions))
-    patch.setattr(site_step.SiteStep, "_compile", cached_step)
-    patch.setattr(
-        training.initial_state, "for_one_call", jax.jit
-    )  # Its compiler options cannot be nested.
-    patch.setattr(training, "init_state", cached_state)
-    patch.setattr(models, "shapes", functools.cache(shapes))
-    patch.setattr(models, "forward_bytes", functools.cache(forward_bytes))
-    patch.setattr(Fitter, "models_of", lambda _, x: (x.params, x.model_state))
-    patch.setattr(image_model, "is_shared", lambda model: True)
-    patch.setattr(environment, "keep_programs", lambda folder: None)
-    patch.setattr(provenance, "made_with", lambda: made_with)
-    patch.setattr(results, "made_with", lambda: made_with)
+    patch.setattr(provenance, "made_with", functools.cache(provenance.made_with))

@@ -1,203 +1,129 @@
-"""Draws a schedule of faults from a seed."""
+"""Draws a program and a schedule of faults from a seed."""
 
 import dataclasses
 import math
 import random
+from typing import NamedTuple
 
-STEPS, EPOCHS = 24, 8
+STEPS = 24
 PATIENCE_SECONDS = 0.25
 
-METHODS = {
-    "continues": {"algorithm": "qg-dsgdm-n", "lambda_m": 0.1, "lambda_d": 0.1},
-    "waits": {"algorithm": "choco-sgd", "compression": "top-k:0.3", "gossip_rate": 0.3},
-    "exact": {"algorithm": "tree-all-reduce"},
-    "private": {"algorithm": "tree-all-reduce", "dp_epsilon": 8.0, "class_names": "0,1"},
+# With these methods, all sites have the same state.
+SAME_STATE = ("exact", "masked", "private", "followers", "rounding")
+EXACT = (*SAME_STATE, "int8", "int2", "diloco")
+GOSSIP = ("gossip", "ccl", "directed", "private gossip")
+# These methods cannot continue without a site.
+WAITING = ("choco", "fedavg")
+METHODS = (*EXACT, *GOSSIP, *WAITING)
+# Compiling takes longer than a schedule, so each method has only two graphs.
+GRAPHS = {
+    "exact": (("ab", "chain"), ("abcde", "ring")),
+    "masked": (("abc", "chain"), ("abcd", "ring")),
+    "private": (("abc", "ring"), ("abcd", "ring")),
+    "directed": (("abcde", "exponential"), ("abcd", "one-peer-exponential")),
+    "fedavg": (("abc", "star"), ("abcd", "star")),
 }
-EXACT_METHODS = ("exact", "private", "int8", "diloco", "int2", "diloco with int4")
-
-# The seeds from here on also have exact averages, permanent losses, split graphs and `train_at_site`.
-FIRST_GROUP_SEED = 500
-# The seeds from here on pass one model, whose memory the steps reuse, and have one of these features.
-FIRST_FEATURE_SEED = 850
-FEATURES = ("short logs", "accumulates", "validates", "stops", "uneven rounds")
-# The seeds from here on train a matrix with these methods, at sites that mostly round differently.
-FIRST_LOW_BIT_SEED = 1000
-LOW_BIT_METHODS = ("int2", "diloco with int4")
-# The seeds from here on have secure sums.
-FIRST_SECURE_SEED = 1100
-GRAPHS = (("ab", "chain"), ("abc", "ring"), ("abc", "chain"), ("abcd", "ring"))
+USUAL_GRAPHS = (("abc", "chain"), ("abcd", "ring"))
 
 # These faults kill a site, and change its files before it is started again.
-DAMAGES = ("lost directory", "stale directory", "directory of another run", "changed data")
-KINDS = ("kill", "kill", "interrupt", "restart loop", "full disk", "cut", "cut", *DAMAGES)
+DAMAGES = ("lost directory", "stale directory", "changed data")
+OUTAGES = ("kill", "kill", "kill", "interrupt", "restart loop", "full disk", "cut", "cut", "split")
+
+
+class Call(NamedTuple):
+    """A sum with a label, or else a run. Each fold has a directory and data of its own."""
+
+    fold: int = 0
+    label: str = ""
+    steps: int = STEPS
+
+
+PROGRAMS = (
+    (Call(),),
+    (Call(),),
+    (Call(label="mean"), Call()),
+    (Call(steps=12), Call()),
+    (Call(label="mean"), Call(steps=12), Call(1, "mean"), Call(1, steps=12)),
+)
 
 
 @dataclasses.dataclass
 class Fault:
-    """Happens to a site when it has caused `event` for the `count`-th time, and lasts `seconds`."""
+    """Strikes when a site sends a frame of some kind or writes a file, and lasts some `seconds`.
+
+    `at` is the share of these events in the run without faults that precede it.
+    """
 
     kind: str
     site: str
     event: str
-    count: int
-    seconds: float
-    variant: int
+    at: float
+    seconds: float = 0.0
+    variant: int = 0
 
 
 @dataclasses.dataclass
 class Plan:
+    method: str
     names: str
     topology: str
-    method: str
-    final_merge: bool
-    patience: float
-    checkpoint_every: int
-    start_delays: list[float]
     faults: list[Fault]
-    uses_function: bool = False
+    calls: tuple[Call, ...] = PROGRAMS[0]
+    feature: str = ""
+    patience: float = PATIENCE_SECONDS
     min_sites: int | None = None
-    feature: str | None = None
-    rounds_differently: str = ""
-    secure_sums: bool = False
+    checkpoint_every: int = 5
+    start_delays: tuple[float, ...] = (0,) * 5
+
+    @property
+    def is_private(self) -> bool:
+        return "private" in self.method
+
+    @property
+    def is_masked(self) -> bool:
+        return self.method in ("masked", "private")
 
     @property
     def fewest_sites(self) -> int:
-        return max(len(self.names) // 2 + 1, 3 * self.secure_sums)
+        return max(len(self.names) // 2 + 1, 3 * self.is_masked)
 
     @property
-    def needs_consent(self) -> bool:
-        return self.method != "private"
+    def program(self) -> tuple:
+        """Everything that determines the result without faults."""
+        return self.method, self.names, self.topology, self.calls, self.feature
 
 
 def draw(seed: int) -> Plan:
-    plan = _draw(seed)
-    if plan.method == "continues" and len(plan.names) > 2 and seed % 4:
-        plan.min_sites = plan.fewest_sites
-    return plan
-
-
-def _draw(seed: int) -> Plan:
     choice = random.Random(seed)
-    if seed >= FIRST_SECURE_SEED:
-        return _draw_with_secure_sums(choice)
-    if seed >= FIRST_LOW_BIT_SEED:
-        return _draw_with_low_bits(choice)
-    if seed >= FIRST_FEATURE_SEED:
-        return _draw_with_feature(choice)
-    if seed >= FIRST_GROUP_SEED:
-        return _draw_for_groups(choice)
-    names, topology = choice.choice(GRAPHS)
-    faults = [_draw_fault(choice, names) for _ in range(choice.choice([1, 2, 2, 3, 4]))]
-    # Two damaged directories can outvote the real run, after which no remedy is the right one.
-    for fault in faults:
-        if fault.kind == "directory of another run":
-            faults = [x for x in faults if x is fault or x.kind not in DAMAGES]
-            break
-    return Plan(
-        names,
-        topology,
-        method=choice.choice(["continues", "continues", "waits"]),
-        final_merge=choice.random() < 0.3,
-        patience=choice.choice([PATIENCE_SECONDS, PATIENCE_SECONDS, math.inf]),
-        checkpoint_every=choice.choice([0, 2, 3]),
-        start_delays=[choice.choice([0, 0, 0.2]) for _ in names],
-        faults=faults,
-    )
-
-
-def _draw_with_secure_sums(choice: random.Random) -> Plan:
-    while len((plan := _draw_for_groups(choice)).names) < 3 or plan.method not in (
-        "exact",
-        "private",
-    ):
-        pass
-    plan = dataclasses.replace(plan, secure_sums=True)
-    if len(plan.names) == 3:
-        plan.min_sites = None
-        plan.faults = [fault for fault in plan.faults if fault.kind != "permanent loss"]
-    if plan.uses_function and plan.method == "exact":
-        plan.feature = choice.choice([None, "validates", "stops"])
-    return plan
-
-
-def _draw_with_low_bits(choice: random.Random) -> Plan:
-    while (plan := _draw_for_groups(choice)).method != "int8":
-        pass
-    return dataclasses.replace(
-        plan,
-        method=choice.choice(["int2", *LOW_BIT_METHODS]),
-        rounds_differently=choice.choice(["", "a", "b", "bc"]),
-    )
-
-
-def _draw_with_feature(choice: random.Random) -> Plan:
-    feature = choice.choice(FEATURES)
-    methods = {"short logs": ["exact"], "uneven rounds": ["diloco"]}
-    method = choice.choice(methods.get(feature, ["exact", "diloco", "continues"]))
-    while not (plan := _draw_for_groups(choice)).uses_function or plan.method != method:
-        pass
-    if choice.random() < 0.3:
-        plan.faults.append(Fault("changed base", choice.choice(plan.names), "step 14", 1, 0, 0))
-    return dataclasses.replace(plan, feature=feature)
-
-
-def _draw_for_groups(choice: random.Random) -> Plan:
-    names, topology = choice.choice([*GRAPHS, ("abc", "ring"), ("abcde", "ring")])
-    uses_function = choice.random() < 0.75
-    others = ["exact", "int8", "diloco", "continues"] * uses_function
-    method = choice.choice(["exact", "exact", "private", *others])
-    faults = [_draw_fault(choice, names) for _ in range(choice.choice([1, 2, 2, 3]))]
-    for fault in faults:
-        if fault.kind == "directory of another run" or choice.random() < 0.15:
-            fault.kind = "split"
-    # A run whose directories are all damaged is lost. A private site relies on its neighbours' memory.
-    for fault in [x for x in faults if x.kind in DAMAGES][1:]:
-        fault.kind = "kill"
-    if choice.random() < 0.3:  # A failure during the recovery from another one.
-        faults.append(
-            Fault(
-                choice.choice(["kill", "cut"]),
-                choice.choice(names),
-                "step -2",
-                choice.randint(1, 5),
-                0.4,
-                1,
-            )
+    method = METHODS[seed % len(METHODS)]
+    names, topology = choice.choice(GRAPHS.get(method, USUAL_GRAPHS))
+    plan = Plan(method, names, topology, [])
+    if not plan.is_private:  # A private run would need consent for sums and validations.
+        plan.calls = choice.choice(PROGRAMS)
+    if len(plan.calls) == 1 and method in ("exact", "masked", "diloco", "gossip"):
+        plan.feature = choice.choice(["", "validates", "validates", "stops"])
+    plan.checkpoint_every = choice.choice([0, 0, 3, 5])  # With 0, the sites save by time.
+    plan.start_delays = tuple(choice.choice([0, 0, 0, 0.1]) for _ in names)
+    if method not in WAITING and plan.fewest_sites < len(names) and choice.random() < 0.5:
+        plan.min_sites = plan.fewest_sites
+    elif choice.random() < 0.3:
+        plan.patience = math.inf
+    kinds = [choice.choice([*OUTAGES, "slow link"]) for _ in range(choice.choice([1, 2, 2, 3, 4]))]
+    may_lose_site = plan.min_sites and len(plan.calls) == 1 and topology != "chain"
+    # No remedy is the right one if several directories are damaged, or one of too few sites.
+    if may_lose_site and choice.random() < 0.4:
+        site = choice.choice(names)
+        plan.faults.append(Fault("permanent loss", site, "DATA", choice.uniform(0.4, 1)))
+    elif choice.random() < 0.4:
+        # An old backup counts towards --min_sites, although it lacks its latest private steps.
+        may_be_stale = not (plan.is_private and plan.min_sites)
+        kinds[0] = choice.choice([x for x in DAMAGES if may_be_stale or x != "stale directory"])
+    for kind in kinds:
+        event = "write" if kind == "full disk" else choice.choice(["DATA"] * 3 + ["ROW", "write"])
+        # Most races are at the start and at the end.
+        at = choice.choice([choice.random(), choice.random(), choice.betavariate(0.2, 0.2)])
+        seconds = choice.choice([0, 0.05, 0.2, 0.5])
+        plan.faults.append(
+            Fault(kind, choice.choice(names), event, at, seconds, choice.randrange(12))
         )
-    can_shrink = len(names) > 2 and method != "continues"
-    if can_shrink and choice.random() < 0.5:
-        # On a ring, "a" is the root. A chain falls apart unless it loses an end.
-        lost = choice.choice(["a", "a", "c"])
-        step = 3 * choice.randint(2, STEPS // 3) - 1  # DiLoCo sends only in these steps.
-        count = choice.randint(1, 2 if step < STEPS - 1 else 30)
-        faults = [x for x in faults if x.kind not in DAMAGES or method != "private"]
-        faults.append(Fault("permanent loss", lost, f"step {step}", count, 0, 0))
-    min_sites = len(names) // 2 + 1 if can_shrink and choice.random() < 0.7 else None
-    delays, every = [0.0] * len(names), choice.choice([0, 1, 2])
-    return Plan(
-        names,
-        topology,
-        method,
-        False,
-        PATIENCE_SECONDS,
-        every,
-        delays,
-        faults,
-        uses_function,
-        min_sites,
-    )
-
-
-def _draw_fault(choice: random.Random, names: str) -> Fault:
-    start = [("HELLO", 1), ("ROSTER", choice.randint(1, 14)), ("READY", 1), ("step 0", 1)]
-    start += [("write site.json", 1), ("write config.json", 1)]
-    middle = [(f"step {choice.randrange(1, STEPS - 1)}", choice.randint(1, 2))] * 3
-    middle += [("write checkpoint", 1), ("SAVED", 1)]
-    end = [(f"step {STEPS - 1}", choice.randint(1, 12 * len(names) - 12))] * 3
-    end += [("final report", choice.randint(1, len(names) - 1)), ("write last checkpoint", 1)]
-    end += [("write summary.json", choice.randint(1, 2)), ("FINISHED", choice.randint(1, 2))]
-    event, count = choice.choice(choice.choice([start, middle, end, end]))
-    seconds = choice.choice([0, 0.1, 0.4, 0.9])
-    return Fault(
-        choice.choice(KINDS), choice.choice(names), event, count, seconds, choice.randrange(12)
-    )
+    return plan

@@ -15,7 +15,6 @@ class Masked(NamedTuple):
     site: int
     members: frozenset[int]
     name: str
-    step: int
     values: bytes
     has_data: bool
     streams: list[tuple[bytes, bytes]]  # The AES key and the first counter block of each mask.
@@ -27,13 +26,11 @@ def observe(patch, record):
 
     def observe_sum(self, name, summands, attached):
         exchange = self._exchange
-        if exchange.masks is not None:
-            (site,) = exchange.here
-            arrays = [summand.values for summand in summands[site][:-attached]]
-            exchange.masks.streams = []
-            values, has_data = b"".join(x.tobytes() for x in arrays), any(map(np.any, arrays))
-            where = (site, frozenset(exchange.members), name, exchange._next.step)
-            record(Masked(*where, values, has_data, exchange.masks.streams))
+        arrays = [summand.values for summand in summands[:-attached]]
+        exchange.masks.streams = []
+        values, has_data = b"".join(x.tobytes() for x in arrays), any(map(np.any, arrays))
+        where = (exchange.site, frozenset(exchange.members), name)
+        record(Masked(*where, values, has_data, exchange.masks.streams))
         return compute(self, name, summands, attached)
 
     def observe_stream(self, counter):
@@ -56,7 +53,8 @@ def check(records, folder):
     # Two totals differ only by the sites that one of them lacks if all others repeat their values.
     inputs = collections.defaultdict(lambda: collections.defaultdict(set))
     for record in records:
-        if record.has_data:
+        # A vote is one bit, which only a group that lacks a site sums.
+        if record.has_data and len(record.values) > 8:
             inputs[record.name, record.members][record.site].add(record.values)
     for (name, one), (other_name, other) in itertools.combinations(inputs, 2):
         if name == other_name:

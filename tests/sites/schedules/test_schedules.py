@@ -1,28 +1,25 @@
-"""Seeded schedules of faults over the whole life of a run.
+"""Seeded schedules of faults over programs with sums and runs.
 
-The seed fixes the faults and the events that trigger them, but not the timing of the threads.
-`pytest -m "" tests/sites/schedules` runs about 120 seeds, and `--seeds=1100` runs 1,100.
+The seed fixes the program, the faults and the events that trigger them, but not the timing of the
+threads. `pytest -m "" tests/sites/schedules` runs 200 seeds, and `--seeds=1000` runs 1,000.
 """
 
+import collections
 import dataclasses
+import math
 
 import pytest
 
-from tests.sites.schedules import machine, plan, schedule, uneven_return, verdict
+from tests.sites.schedules import machine, plan, verdict
+from tests.sites.schedules.plan import Call, Fault, Plan
+from tests.sites.schedules.schedule import Schedule
 from tests.support import seeds
 
-# These have every kind of fault, and most of them share their compiled steps.
-IN_CI = (49, 102, 166, 185, 200, 313, 334, 336, 358, 379, 385)
-IN_CI += (505, 519, 526, 535, 547, 555, 563, 572, 583, 591, 608)
-IN_CI += (850, 851, 1003, 1010)
-IN_CI += (1100, 1103, 1106, 1107, 1109, 1113, 1119, 1128, 1129)
+_references = {}
 
 
 def pytest_generate_tests(metafunc):
-    # The kind of schedule depends on the range of its seed, so the slow seeds cover all ranges.
-    seeds.parametrize(
-        metafunc, fast=IN_CI, slow=[*range(0, 1000, 13), *range(1000, 1020), *range(1100, 1160)]
-    )
+    seeds.parametrize(metafunc, fast=range(len(plan.METHODS)), slow=range(200))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -32,62 +29,50 @@ def faulty_machine():
         yield
 
 
-def test_every_site_ends_with_the_right_model_and_an_accurate_report(seed, tmp_path):
-    drawn = plan.draw(seed)
-    other_run = schedule.other_run(drawn, tmp_path / "other")
-    running = schedule.Schedule(drawn, tmp_path, other_run)
+def carry_out(drawn, folder):
+    """Runs a plan without its faults and then with them, and checks the invariants."""
+    if drawn.program not in _references:
+        faultless = dataclasses.replace(drawn, faults=[], min_sites=None, checkpoint_every=5)
+        (folder / "reference").mkdir()
+        reference = Schedule(faultless, folder / "reference", collections.Counter())
+        reference.run()
+        _references[drawn.program] = reference
+    reference = _references[drawn.program]
+    running = Schedule(drawn, folder, reference.events)
     try:
         running.run()
-        verdict.check(running)
+        verdict.check(running, reference)
     finally:
         print(drawn, f"injected: {running.injected}", *running.errors, sep="\n")
-        for log in sorted(tmp_path.glob("run-*/site.log")):
-            print(f"--- {log.parent.name}\n{log.read_text()}")
+        for log in sorted(folder.glob("run-*/*/site.log")):
+            print(f"--- {log.relative_to(folder).parent}\n{log.read_text()}")
+    return running
 
 
-def test_a_site_may_return_with_other_images_after_the_others_have_compiled(tmp_path):
-    fault = plan.Fault("changed data", "a", "another site is ready", 1, seconds=0, variant=1)
-    drawn = plan.Plan("ab", "chain", "waits", False, plan.PATIENCE_SECONDS, 0, [0, 0], [fault])
-    running = schedule.Schedule(drawn, tmp_path)
-    running.run()
-    verdict.check(running)
-    assert running.versions["a"] == 2 and not running.errors
-    assert "Preparing the run again" in (tmp_path / "run-b/site.log").read_text()
+def log_of(folder, name, fold=0):
+    return (folder / f"run-{name}" / str(fold) / "site.log").read_text()
+
+
+def test_every_site_ends_with_the_right_model_and_an_accurate_report(seed, tmp_path):
+    carry_out(plan.draw(seed), tmp_path)
+
+
+def test_a_cut_link_alone_repeats_nothing(tmp_path):
+    faults = [Fault("cut", "b", "DATA", 0.5, seconds=0.2, variant=1)]
+    running = carry_out(Plan("gossip", "abc", "chain", faults), tmp_path)
+    assert running.injected and len(running.steps) == 3 * plan.STEPS
+
+
+def test_a_site_that_has_missed_a_sum_and_a_run_gets_them_from_the_next_fold(tmp_path):
+    calls = (Call(label="mean"), Call(steps=12), Call(1, "mean"), Call(1, steps=12))
+    faults = [Fault("lost directory", "c", "DATA", 0.7)]
+    carry_out(Plan("gossip", "abc", "chain", faults, calls, patience=math.inf), tmp_path)
+    log = log_of(tmp_path, "c")
+    assert "Received the sum mean from b" in log and "b has finished the run without" in log
 
 
 def test_a_private_site_that_failed_in_its_first_step_can_replace_a_lost_site(tmp_path):
     # Site b returns when a is lost, so that only c can give it the state.
-    faults = [
-        plan.Fault("kill", "b", "step 0", 1, seconds=2, variant=0),
-        plan.Fault("permanent loss", "a", "step 2", 1, seconds=0, variant=0),
-    ]
-    drawn = dataclasses.replace(plan.draw(505), faults=faults)
-    assert (drawn.method, drawn.names, drawn.min_sites) == ("private", "abc", 2)
-    running = schedule.Schedule(drawn, tmp_path)
-    running.run()
-    verdict.check(running)
+    faults = [Fault("kill", "b", "DATA", 0, seconds=1), Fault("permanent loss", "a", "DATA", 0.2)]
+    running = carry_out(Plan("private gossip", "abc", "ring", faults, min_sites=2), tmp_path)
     assert running.finished == {"b", "c"}
-
-
-@pytest.mark.parametrize("method", ["exact", "private"])
-def test_a_returning_site_gets_the_state_if_only_one_end_uses_its_link_to_the_leader(
-    method, tmp_path, monkeypatch
-):
-    running = uneven_return.UnevenReturn(method, tmp_path, monkeypatch)
-    running.run()
-    assert running.neighbors_in_offers == [[1, 2], [0, 2], [1]]
-    verdict.check(running)
-    assert not running.errors
-
-
-@pytest.mark.parametrize(
-    "rejoined_at, next_message, is_lost",
-    [({6}, 6, False), ({8}, 8, False), ({8}, 6, True), ({5}, 8, True), (set(), 8, True)],
-)
-def test_a_missed_message_counts_unless_its_receiver_rejoins_before_it_sends_again(
-    rejoined_at, next_message, is_lost
-):
-    # In step 5, site 0 hears from site 1, but site 1 does not hear from site 0.
-    heard = {(0, 1, 5), (0, 1, next_message)}
-    truth = schedule.Truth(heard=heard, rejoined_at={1: rejoined_at})
-    assert verdict.has_lost_a_message(truth, 0, 1, 5) == is_lost

@@ -28,7 +28,7 @@ def report(run: Run, rows: Sequence[Row], variables: dict[str, Any]) -> None:
             f"note: {config.label}, seed {config.seed}: since epoch {epoch} every agent's model has "
             "been at chance level; try a lower --lr"
         )
-    if variables and (config.lambda_m or config.lambda_d or config.measure_heterogeneity):
+    if config.lambda_m or config.lambda_d or config.measure_heterogeneity:
         draw(run, "features.png", lambda: _plot_of_features(run, variables))
 
 

@@ -86,8 +86,7 @@ def _centre(config: Config, seen: Seen, data: Data) -> np.ndarray:
     """Returns `[F]`. Each agent adds its own noise, and only the total of all agents is used."""
     features, mechanism = _features(seen), data.privacy
     assert mechanism is not None
-    location, parts = data.location, {}
-    share = location.noise_share(mechanism)
+    share, parts = mechanism.noise_share, {}
     for agent, shard in enumerate(data.partition.indices):
         # The images of other real sites have positions beyond those that this process has read.
         if shard.max() >= len(features):
@@ -95,12 +94,10 @@ def _centre(config: Config, seen: Seen, data: Data) -> np.ndarray:
         groups = None if data.protected_groups is None else data.protected_groups[shard]
         units = len(shard if groups is None else np.unique(groups))
         rows = features[shard].mean(axis=1)
-        if location.repeats_start:  # The images must not spend their budget twice.
-            rows, units = np.zeros_like(rows), 0
         total = centring.noisy_sum(mechanism, rows, groups, config.seed, agent, share)
         parts[agent] = [total, np.array([units], np.int32), np.array([share], np.float32)]
     std = centring.noise_std(mechanism, features.shape[-1])
-    total, (units,), (shares,) = location.add_private_sums(parts, std)
+    total, (units,), (shares,) = data.location.add_private_sums(parts, std)
     return centring.centre(mechanism, total, int(units), float(shares))
 
 

@@ -17,14 +17,7 @@ from ccl_jax.runs.config import BY_CLIENT, IN_MEMORY, OWN, Config
 
 def select(config: Config, dataset: Any, omits_tests: bool = True) -> Any:
     """Returns the images that a run trains on and is evaluated on; see `splits.Rules`."""
-    rules = dataclasses.replace(
-        config.split_rules(),
-        is_private=config.dp_epsilon is not None and isinstance(dataset, Dataset),
-        fewest_clients=config.agents if config.partition in BY_CLIENT else 0,
-        separates=_is_own(config, dataset),
-        moves_copies=isinstance(dataset, in_memory.FloatDataset),
-        omits_tests=omits_tests,
-    )
+    rules = _rules(config, dataset, omits_tests)
     # A reader's draw takes a fifth of each class, so removing one image would move others across it.
     is_redrawn = rules.is_private and dataset.drawn_test
     if is_redrawn:
@@ -39,6 +32,24 @@ def select(config: Config, dataset: Any, omits_tests: bool = True) -> Any:
     if is_redrawn and not rules.validation:
         return dataclasses.replace(dataset, drawn_test=True)
     return dataset
+
+
+def validation_split(config: Config, dataset: Dataset) -> tuple[np.ndarray, np.ndarray]:
+    """Returns the positions of the training images that `validation` keeps, and of the others."""
+    rules = _rules(config, dataset, omits_tests=True)
+    selected = splits.select(*_examples(dataset, rules.separates), rules)
+    return selected.train.rows, selected.test.rows
+
+
+def _rules(config: Config, dataset: Any, omits_tests: bool) -> splits.Rules:
+    return dataclasses.replace(
+        config.split_rules(),
+        is_private=config.dp_epsilon is not None and isinstance(dataset, Dataset),
+        fewest_clients=config.agents if config.partition in BY_CLIENT else 0,
+        separates=_is_own(config, dataset),
+        moves_copies=isinstance(dataset, in_memory.FloatDataset),
+        omits_tests=omits_tests,
+    )
 
 
 def apart_from_each_other(

@@ -1,8 +1,8 @@
 """The `Round` of a site, which exchanges messages with other sites instead of other devices.
 
 Algorithms and losses use it like any round. A message crosses to the neighbours once, when it is sent
-and in its compressed form. `Message.known` then holds the site's whole buffer: the rows of its own
-agents, followed by those of their neighbours (see `routing`).
+and in its compressed form. `Message.known` then holds the site's whole buffer: its own row, followed
+by those of its neighbours (see `routing`).
 """
 
 from collections.abc import Callable
@@ -25,7 +25,7 @@ PyTree = Any
 
 
 class SiteBlock(Block):
-    """The agents of one site."""
+    """The one agent of a site."""
 
     def __init__(self, tables: Tables) -> None:
         self.ids, members, self.place, self.reachable, self.noise_share = map(jnp.asarray, tables)
@@ -45,7 +45,7 @@ class SiteBlock(Block):
         return jax.tree.unflatten(structure, [buffers.get(k, x) for k, x in enumerate(leaves)])
 
     def exchange(self, request: Request, tree: PyTree, graph_round: Any, is_active: Any) -> PyTree:
-        """Sends leaves `[agents here, ...]`, and returns them as buffers `[buffer, ...]`."""
+        """Sends leaves `[1, ...]`, and returns them as buffers `[buffer, ...]`."""
         leaves, structure = jax.tree.flatten(tree)
         if not leaves:
             return tree
@@ -139,8 +139,6 @@ class SiteRound(Round):
         specs = tuple(Spec(x.shape[2:], x.dtype) for x in tiles.values())
         request = Request(name, "sum", compression=TileCompression(division.compressor, specs))
         totals, errors = _reduce(request, (tiles, exact), self.active, like=((tiles, exact), tiles))
-        # The site compresses one sum for all of its agents, so only the first one keeps the error.
-        errors = jax.tree.map(lambda x: x.at[1:].set(0), errors)
         return totals[0] | totals[1], errors
 
     def _repeat(self, start: int, stop: int, body: Callable[[Any, Any], Any], carry: Any) -> Any:
@@ -164,7 +162,7 @@ class SiteRound(Round):
 
 
 def _reduce(request: Request, tree: PyTree, when: jax.Array, like: PyTree = None) -> PyTree:
-    """Reduces over the agents of all sites. The result is `like` another tree, by default `tree`."""
+    """Reduces over all sites. The result is `like` another tree, by default `tree`."""
     leaves, structure = jax.tree.flatten(tree if like is None else like)
     if not leaves:
         return tree

@@ -3,13 +3,11 @@
 The parts and their trees are those of a plain sum. On the way up, each site adds its `fixed_point` words
 and its `masks` to those of its children, so every partial sum looks uniformly random. The masks cancel
 at the root, which sends the total down in the original type.
-
-A simulation omits the masks, which do not change the result.
 """
 
 import math
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -18,37 +16,25 @@ from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites._transport.protection import Protection
-from ccl_jax.sites.driver.step import fixed_point, sum_parts, sweeps
-from ccl_jax.sites.driver.step.exchange import ArraysBySite, Exchange, InMemory
+from ccl_jax.sites.driver.step import fixed_point, sum_parts, tree
+from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.step.fixed_point import Flag, Scale
 from ccl_jax.sites.driver.step.masks import PIECE_WORDS, AddMasks
 
 
-def total_of_all_sites(
-    exchange: Exchange, name: str, values: ArraysBySite, protection: Protection = Protection.NONE
+def total(
+    exchange: Exchange, name: str, arrays: Sequence[np.ndarray], protection: Protection
 ) -> list[np.ndarray]:
-    """Like `sweeps.total`, but secure if the exchange is.
+    """Returns the secure sum of each array over the members.
 
-    The same values may be summed again after a failure. If a site were missing then, the difference of
-    the totals would reveal its values, so a secure sum needs all sites.
+    Values that never change must not be summed while a site is absent, because the difference from
+    another total would reveal those of that site.
     """
-    if not exchange.is_secure:
-        return sweeps.total(exchange, name, values, protection)
-    exchange.require_all_sites()
-    return total_of_members(exchange, name, values, protection)
-
-
-def total_of_members(
-    exchange: Exchange, name: str, values: ArraysBySite, protection: Protection
-) -> list[np.ndarray]:
-    """Returns the secure sum of each array over the present members."""
+    groups = [Group([position]) for position in range(len(arrays))]
     # In float64, every entry of a total has its full precision.
-    wide = {site: list(map(_widened, arrays)) for site, arrays in values.items()}
-    dtypes = [np.asarray(x).dtype for x in values[exchange.here[0]]]
-    groups = [Group([position]) for position in range(len(dtypes))]
-    totals = SecureSums(exchange, protection).total(name, wide, groups)
+    totals = SecureSums(exchange, protection).total(name, list(map(_widened, arrays)), groups)
     with np.errstate(over="ignore"):  # A total can exceed its type, as in a plain sum.
-        return [x.astype(dtype, copy=False) for x, dtype in zip(totals, dtypes, strict=True)]
+        return [x.astype(like.dtype, copy=False) for x, like in zip(totals, arrays, strict=True)]
 
 
 def _widened(values: np.ndarray) -> np.ndarray:
@@ -109,7 +95,7 @@ class SecureSums:
     def total(
         self,
         name: str,
-        values: ArraysBySite,
+        arrays: Sequence[np.ndarray],
         groups: Sequence[Group],
         attached: Sequence[np.ndarray] = (),
     ) -> list[np.ndarray]:
@@ -117,11 +103,11 @@ class SecureSums:
 
         Args:
           name: The name of the messages.
-          values: The arrays of each site in this process, of float32, float64 or integers.
+          arrays: This site's values, of float32, float64 or integers.
           groups: Each array belongs to one of them.
           attached: Further integer arrays, whose totals follow the others.
         """
-        sites, count = len(self._exchange.graph), len(values[self._exchange.here[0]])
+        sites, count = len(self._exchange.graph), len(arrays)
         pending = [
             _Pending(dict.fromkeys(positions), kind(sites, exponent))
             for positions, exponent, kind in groups
@@ -130,7 +116,7 @@ class SecureSums:
         totals: dict[int, np.ndarray] = {}
         is_first = True
         while pending:
-            sums, flags, of_attached = self._attempt(name, values, pending, attached)
+            sums, flags, of_attached = self._attempt(name, arrays, pending, attached)
             totals |= dict(enumerate(of_attached, count))
             attempted, pending = pending, []
             for group, word in zip(attempted, flags, strict=True):
@@ -149,21 +135,18 @@ class SecureSums:
     def _attempt(
         self,
         name: str,
-        values: ArraysBySite,
+        arrays: Sequence[np.ndarray],
         groups: Sequence[_Pending],
         attached: Sequence[np.ndarray],
     ) -> tuple[dict[int, np.ndarray], list[int], list[np.ndarray]]:
         """Sums some groups once. Returns their totals by position, their flags, and `attached`."""
-        summands: dict[int, list[_Summand]] = {site: [] for site in values}
-        for site, arrays in values.items():
-            flags = []
-            for group in groups:
-                own, scale = group.of(arrays), group.scale
-                flags.append(scale.flags(own))
-                # Zeros instead of random words would reveal the sum of all other sites.
-                summands[site] += [_Summand(x, scale, scale.accepts(flags[-1])) for x in own]
-            integers = (*attached, np.array(flags, np.uint64))
-            summands[site] += [_Summand(x, groups[0].scale) for x in integers]
+        summands, flags = [], []
+        for group in groups:
+            own, scale = group.of(arrays), group.scale
+            flags.append(scale.flags(own))
+            # Zeros instead of random words would reveal the sum of all other sites.
+            summands += [_Summand(x, scale, scale.accepts(flags[-1])) for x in own]
+        summands += [_Summand(x, groups[0].scale) for x in (*attached, np.array(flags, np.uint64))]
         *totals, total_flags = self._sum(f"masked {name}", summands, len(attached) + 1)
         words = total_flags.tolist()
         if any(fixed_point.count(x, Flag.PRESENT) != len(self._exchange.members) for x in words):
@@ -174,66 +157,55 @@ class SecureSums:
         positions = [k for group in groups for k in group.entries]
         return dict(zip(positions, totals, strict=False)), words, totals[len(positions) :]
 
-    def _sum(
-        self, name: str, summands: dict[int, list[_Summand]], attached: int
-    ) -> list[np.ndarray]:
+    def _sum(self, name: str, summands: list[_Summand], attached: int) -> list[np.ndarray]:
         exchange = self._exchange
-        stream_of: Callable[[int], AddMasks] = _without_masks
-        if not isinstance(exchange, InMemory):
-            assert exchange.masks is not None, "The members have not agreed on their keys."
-            stream_of = exchange.masks.next_sum()
-        specs = tuple(Spec.of(summand.values) for summand in summands[exchange.here[0]])
+        assert exchange.masks is not None, "The members have not agreed on their keys."
+        stream_of = exchange.masks.next_sum()
+        specs = tuple(Spec.of(summand.values) for summand in summands)
         totals = sum_parts.allocate(self._for_totals, specs)
-        parts = sum_parts.divide(exchange.members, specs, attached, None, is_divided=True)
-        running = [
-            self._sum_part(name, part, summands, stream_of(number), totals)
-            for number, part in enumerate(parts)
-        ]
-        sum_parts.advance_together(running)
+        walks = []
+        for number, part in enumerate(sum_parts.divide(exchange.members, specs, attached, None)):
+            encoding = _MaskedPart(part, summands, totals, stream_of(number), self._for_messages)
+            walks.append(tree.walk(exchange, name, part.tree, encoding, self._protection))
+        tree.advance_together(walks)
         return totals
 
-    def _sum_part(
+
+class _MaskedPart:
+    """The encoding of one part of a secure sum, which writes that part of the `totals`."""
+
+    def __init__(
         self,
-        name: str,
         part: sum_parts.Part,
-        summands: dict[int, list[_Summand]],
-        add_masks: AddMasks,
+        summands: Sequence[_Summand],
         totals: list[np.ndarray],
-    ) -> Iterator[None]:
-        """Writes a part's totals. It yields between sending and receiving, at every depth."""
-        exchange, tree = self._exchange, part.tree
-        results = [segment.of(totals) for segment in part.segments]
-        size = sum(x.size * fixed_point.words_per_entry(x.dtype) for x in results)
-        masked = Arrays((Spec((size,), np.dtype(np.uint64)),), allows_non_finite=True)
-        plain = Arrays(tuple(map(Spec.of, results)), allows_non_finite=True)
-        of_children: dict[int, np.ndarray] = {}
+        add_masks: AddMasks,
+        memory: payloads.Recycler,
+    ) -> None:
+        self._summands, self._add_masks, self._memory = _of_part(part, summands), add_masks, memory
+        self._results = [segment.of(totals) for segment in part.segments]
+        self._size = sum(x.size * fixed_point.words_per_entry(x.dtype) for x in self._results)
+        self.formats = (
+            Arrays((Spec((self._size,), np.dtype(np.uint64)),), allows_non_finite=True),
+            Arrays(tuple(map(Spec.of, self._results)), allows_non_finite=True),
+        )
 
-        def at(depth: int) -> list[int]:
-            return tree.at(depth, exchange.here)
+    def reduce(self, of_children: list[list[np.ndarray]], is_root: bool) -> list[np.ndarray]:
+        if of_children:
+            (words,), *others = of_children
+            for (other,) in others:
+                words += other
+        else:
+            words = np.frombuffer(self._memory.allocate(8 * self._size), np.uint64)
+        _add(self._summands, self._add_masks, words, is_leaf=not of_children)
+        if not is_root:
+            return [words]
+        _decode(words, self._summands, self._results)
+        return self._results
 
-        def of_subtree(site: int) -> np.ndarray:
-            is_leaf = site not in of_children
-            if is_leaf:
-                words = np.frombuffer(self._for_messages.allocate(8 * size), np.uint64)
-            else:
-                words = of_children.pop(site)
-            _add(_of_part(part, summands[site]), add_masks, words, is_leaf)
-            return words
-
-        for depth in range(tree.height, 0, -1):
-            outgoing = {edge: (masked, [of_subtree(edge[0])]) for edge in tree.up(at(depth))}
-            receive = exchange.send(name, outgoing, self._protection)
-            yield
-            of_children = _by_site(receive(dict.fromkeys(tree.down(at(depth - 1)), masked)))
-
-        for root in at(0):
-            _decode(of_subtree(root), _of_part(part, summands[root]), results)
-        for depth in range(tree.height):
-            outgoing = dict.fromkeys(tree.down(at(depth)), (plain, results))
-            receive = exchange.send(name, outgoing, self._protection)
-            yield
-            for message in receive(dict.fromkeys(tree.up(at(depth + 1)), plain)).values():
-                sum_parts.copy(message, results)
+    def store(self, message: list[np.ndarray]) -> None:
+        if message is not self._results:
+            sum_parts.copy(message, self._results)
 
 
 def _updated(
@@ -259,25 +231,10 @@ def _refinements(group: _Pending, sums: Mapping[int, np.ndarray]) -> list[_Pendi
     return [_Pending(entries, group.scale.finer())] if entries else []
 
 
-def _without_masks(part: int) -> AddMasks:
-    return lambda words: None
-
-
 def _of_part(part: sum_parts.Part, summands: Sequence[_Summand]) -> list[_Summand]:
     """Returns the flattened values of each segment of a part."""
     arrays = [summand.values for summand in summands]
     return [summands[x.array]._replace(values=x.of(arrays).reshape(-1)) for x in part.segments]
-
-
-def _by_site(received: dict[tuple[int, int], list[np.ndarray]]) -> dict[int, np.ndarray]:
-    """Adds up the words that each site has received, in the memory of the first message."""
-    sums: dict[int, np.ndarray] = {}
-    for (site, _), (words,) in received.items():
-        if site in sums:
-            sums[site] += words
-        else:
-            sums[site] = words if words.flags.writeable else words.copy()
-    return sums
 
 
 def _add(

@@ -1,8 +1,8 @@
 """Splits a JAX function into compiled stages at the points where it communicates.
 
 A function marks such a point with `call_host`. Between two stages, ordinary Python code sends and
-receives messages. Unlike a host callback, that code may wait for hours, raise exceptions, and interleave
-the stages of several simulated sites. The stages can also be stored in JAX's compilation cache.
+receives messages. Unlike a host callback, that code may wait for hours and raise exceptions. The
+stages can also be stored in JAX's compilation cache.
 
 Calls that do not depend on each other's results share a pause, so their messages travel together.
 Everything else is computed as late as possible, which sends messages early and keeps stages small. Only
@@ -171,19 +171,6 @@ class Staged:
                 for call in stage.calls
             ]
         return result, seconds
-
-    def without_host(self, *arguments: PyTree) -> PyTree:
-        """Returns the result if the host answers all calls with zeros. JAX can trace this method."""
-        jaxpr = self._jaxpr
-        answers = [x for call in filter(_is_call, jaxpr.eqns) for x in call.outvars]
-        equations = list(itertools.filterfalse(_is_call, jaxpr.eqns))
-        function = _as_function(
-            jaxpr, [*self._constants, *jaxpr.invars, *answers], jaxpr.outvars, equations
-        )
-        avals: list[Any] = [x.aval for x in answers]
-        zeros = [jnp.zeros(x.shape, x.dtype) for x in avals]
-        results = function(*self._constants.values(), *jax.tree.leaves(arguments), *zeros)
-        return jax.tree.unflatten(self._structure, results)
 
     def _call(
         self, stage: _Stage, inputs: list[Any], spares: Mapping[core.Var, jax.Array]

@@ -2,7 +2,7 @@
 
 import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import networkx as nx
@@ -60,19 +60,12 @@ def copy(sources: Sequence[np.ndarray], targets: list[np.ndarray]) -> list[np.nd
     return targets
 
 
-def advance_together(running: Sequence[Iterator[None]]) -> None:
-    """Completes the parts of a sum. Each iteration advances all of them by one edge."""
-    for _ in zip(*running, strict=True):
-        pass
-
-
 @functools.lru_cache(maxsize=16)
 def divide(
     members: nx.Graph,
     specs: tuple[Spec, ...],
     attached: int,
     compression: TileCompression | None,
-    is_divided: bool,
 ) -> list[Part]:
     """Returns the parts of a sum, in the order in which they are sent."""
     sites = sorted(members)
@@ -81,11 +74,7 @@ def divide(
     summands = network.summands_of(specs[: len(specs) - attached], compressor)
     # A simulation has no attachment, so it must not move the boundaries of the parts.
     summands += [network.Summand(math.prod(x.shape), 0) for x in specs[len(summands) :]]
-    if is_divided:
-        plan = network.make_plan(graphs.centre_trees(graph), summands)
-    else:
-        plan = network.undivided_plan(graphs.breadth_first_tree(graph, 0), summands)
-
+    plan = network.make_plan(graphs.centre_trees(graph), summands)
     trees = [_with_sites(tree, sites) for tree in plan.trees]
     numbers = range(len(trees) * plan.parts_per_tree)
     parts = []

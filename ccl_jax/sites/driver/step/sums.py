@@ -1,29 +1,25 @@
-"""The sums of a training step, which need all members of the exchange.
+"""Sums and means over all members of a group.
 
-Each of the `sum_parts` travels up its spanning tree and back down. All parts advance together, one edge
-at a time, and a site sends a part on as soon as it has that part's messages. The order of the messages
-and additions does not depend on timing. If the exchange is secure, `secure_sums` masks the values.
+Each of the `sum_parts` travels up its spanning tree and back down, and all parts advance together. If
+the exchange is secure, `secure_sums` masks the values.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax.sites._transport import payloads
 from ccl_jax.sites._transport.formats import Spec
-from ccl_jax.sites.driver.step import sum_parts
+from ccl_jax.sites._transport.protection import Protection
+from ccl_jax.sites.driver.step import collectives, secure_sums, sum_parts, tree
 from ccl_jax.sites.driver.step.compressed_sums import TileCompression
-from ccl_jax.sites.driver.step.exchange import (
-    ArraysBySite,
-    Edge,
-    Exchange,
-    add_received,
-    mean_over_agents,
-    sum_over_agents,
-)
+from ccl_jax.sites.driver.step.exchange import Exchange
 from ccl_jax.sites.driver.step.fixed_point import GRADIENT_EXPONENT
 from ccl_jax.sites.driver.step.secure_sums import Group, SecureSums, with_shared_noise
+
+Leaves = list[np.ndarray]
 
 
 class Attachment(NamedTuple):
@@ -31,7 +27,7 @@ class Attachment(NamedTuple):
 
     Attributes:
       value: This site's value.
-      on_total: Is called with the total. It may raise an exception to abandon the step.
+      on_total: Is called with the total.
     """
 
     value: np.ndarray
@@ -39,7 +35,7 @@ class Attachment(NamedTuple):
 
 
 class Sums:
-    """Sums arrays over the agents of all members of an exchange.
+    """The sums of training steps, which reuse their memory.
 
     Attributes:
       attachment: Is added to the next sum, and then removed.
@@ -54,124 +50,133 @@ class Sums:
     def sum(
         self,
         name: str,
-        values: ArraysBySite,
+        arrays: Sequence[np.ndarray],
         compression: TileCompression | None = None,
         gradients: int = 0,
-    ) -> dict[int, list[np.ndarray]]:
-        """Returns the totals for each site in this process, followed by its compression errors.
+    ) -> Leaves:
+        """Returns the totals, followed by this site's compression errors.
 
         Args:
           name: The name of the messages.
-          values: The arrays `[agents, ...]` of each site in this process.
+          arrays: This site's values.
           compression: Applies to each partial sum and to the total.
           gradients: The number of leading arrays whose scale may be unrelated to that of the others.
         """
-        sums = {site: list(map(sum_over_agents, arrays)) for site, arrays in values.items()}
-        if not self._exchange.is_secure:
-            return self._total(name, sums, compression)
-        attachment, self.attachment = self.attachment, None
+        exchange, attachment, self.attachment = self._exchange, self.attachment, None
         attached = [attachment.value] if attachment else []
-        count = len(sums[self._exchange.here[0]])
-        groups = [Group(range(gradients), GRADIENT_EXPONENT), Group(range(gradients, count))]
-        if self._exchange.colluders is not None:
-            mechanism = self._exchange.privacy
-            assert mechanism is not None
-            std = mechanism.noise_multiplier * mechanism.clip / mechanism.expected_batch_size
-            groups[0] = with_shared_noise(range(gradients), std, len(self._exchange.graph))
-        totals = self._secure.total(name, sums, groups, attached)
+        errors: Leaves = []
+        if exchange.is_secure:
+            totals = self._secure.total(
+                name, arrays, self._groups(gradients, len(arrays)), attached
+            )
+        else:
+            specs = tuple(map(Spec.of, [*arrays, *attached]))
+            parts = sum_parts.divide(exchange.members, specs, len(attached), compression)
+            totals = sum_parts.allocate(self._recycler, specs)
+            errors = sum_parts.allocate(
+                self._recycler, specs[: len(compression.tiles)] if compression else ()
+            )
+            _sum_parts(
+                exchange, name, parts, [*arrays, *attached], totals, errors, exchange.of_steps
+            )
         if attachment:
             attachment.on_total(totals.pop())
-        return dict.fromkeys(sums, totals)
+        return totals + errors
 
-    def mean(self, name: str, values: ArraysBySite) -> list[np.ndarray]:
-        """Averages the arrays `[agents, ...]` of each site in this process."""
+    def mean(self, name: str, arrays: Sequence[np.ndarray]) -> Leaves:
+        """Averages this site's arrays with those of the other members."""
+        precise = [x.astype(np.promote_types(x.dtype, np.float32), copy=False) for x in arrays]
+        pairs = zip(self.sum(name, precise), arrays, strict=True)
+        return [np.asarray(x / len(self._exchange.members), like.dtype) for x, like in pairs]
 
-        def total(sums: ArraysBySite) -> list[np.ndarray]:
-            return self._total(name, sums, None, self._exchange.divides_means)[
-                self._exchange.here[0]
-            ]
-
-        return mean_over_agents(values, total)
-
-    def _total(
-        self,
-        name: str,
-        sums: ArraysBySite,
-        compression: TileCompression | None,
-        is_divided: bool = True,
-    ) -> dict[int, list[np.ndarray]]:
-        """Like `sum`, for arrays without an agents axis."""
-        assert not self._exchange.is_secure
-        attachment, self.attachment = self.attachment, None
-        attached = [attachment.value] if attachment else []
-        sums = {site: [*arrays, *attached] for site, arrays in sums.items()}
-        specs = tuple(map(Spec.of, sums[self._exchange.here[0]]))
-        parts = sum_parts.divide(
-            self._exchange.members, specs, len(attached), compression, is_divided
-        )
-
-        lossy = len(compression.tiles) if compression else 0
-        totals = sum_parts.allocate(self._recycler, specs)
-        errors = {site: sum_parts.allocate(self._recycler, specs[:lossy]) for site in sums}
-        running = [_sum_part(self._exchange, name, part, sums, totals, errors) for part in parts]
-        sum_parts.advance_together(running)
-        if attachment:
-            attachment.on_total(totals.pop())
-        return {site: totals + errors[site] for site in sums}
+    def _groups(self, gradients: int, count: int) -> list[Group]:
+        exchange, others = self._exchange, Group(range(gradients, count))
+        if exchange.colluders is None:
+            return [Group(range(gradients), GRADIENT_EXPONENT), others]
+        mechanism = exchange.privacy
+        assert mechanism is not None
+        std = mechanism.noise_multiplier * mechanism.clip / mechanism.expected_batch_size
+        return [with_shared_noise(range(gradients), std, len(exchange.graph)), others]
 
 
-def _sum_part(
+def total(
+    exchange: Exchange, name: str, arrays: Sequence[np.ndarray], protection: Protection
+) -> Leaves:
+    """Sums arrays outside of a training step; securely if the exchange is secure."""
+    arrays = list(map(np.asarray, arrays))
+    if exchange.is_secure:
+        return secure_sums.total(exchange, name, arrays, protection)
+    specs = tuple(map(Spec.of, arrays))
+    parts = sum_parts.divide(exchange.members, specs, 0, None)
+    totals = sum_parts.allocate(payloads.Recycler(), specs)
+    _sum_parts(exchange, name, parts, arrays, totals, [], protection)
+    return totals
+
+
+def mean_model(exchange: Exchange, name: str, leaves: Leaves) -> Leaves:
+    """Averages the members' models. Arrays that are equal everywhere are neither sent nor rounded."""
+    means, differing = list(leaves), collectives.find_differing(exchange, name, leaves)
+    if not differing:
+        return means
+    precise = [leaves[k].astype(_dtype_of_sum(leaves[k].dtype), copy=False) for k in differing]
+    for k, x in zip(differing, total(exchange, name, precise, exchange.of_steps), strict=True):
+        means[k] = np.asarray(x / len(exchange.members), leaves[k].dtype)
+    return means
+
+
+def _dtype_of_sum(dtype: np.dtype) -> np.dtype:
+    """Integers and 16-bit floats would overflow, or lose too much."""
+    return np.promote_types(dtype, np.float32 if jnp.issubdtype(dtype, jnp.inexact) else np.float64)
+
+
+def _sum_parts(
     exchange: Exchange,
     name: str,
-    part: sum_parts.Part,
-    values: ArraysBySite,
-    totals: list[np.ndarray],
-    errors: Mapping[int, list[np.ndarray]],
-) -> Iterator[None]:
-    """Writes a part's totals and errors. It yields between sending and receiving, at every depth."""
-    tree, segments, lossy, (format, encode, decode) = part
-    sums = {site: [x.of(arrays) for x in segments] for site, arrays in values.items()}
-    messages: dict[int, Any] = {}
+    parts: Sequence[sum_parts.Part],
+    arrays: Leaves,
+    totals: Leaves,
+    errors: Leaves,
+    protection: Protection,
+) -> None:
+    """Writes the totals, and the errors of this site's compressed messages."""
+    encodings = [_PlainPart(part, arrays, totals, errors) for part in parts]
+    tree.advance_together(
+        [tree.walk(exchange, name, x.part.tree, x, protection) for x in encodings]
+    )
 
-    def at(depth: int) -> list[int]:
-        return tree.at(depth, exchange.here)
 
-    def up(depth: int) -> list[Edge]:
-        return tree.up(at(depth))
+class _PlainPart:
+    """The encoding of one part of a sum without masks. `_sum_parts` has the arguments."""
 
-    def down(depth: int) -> list[Edge]:
-        return tree.down(at(depth))
+    def __init__(
+        self, part: sum_parts.Part, arrays: Leaves, totals: Leaves, errors: Leaves
+    ) -> None:
+        self.part, self._arrays, self._totals, self._errors = part, arrays, totals, errors
+        self.formats = (part.coding.format, part.coding.format)
+        # The tiles that this site wanted to send, and its message.
+        self._wanted: Leaves = []
+        self._sent: Any = None
 
-    def keep_error(site: int, decoded: list[np.ndarray]) -> None:
-        for segment, wanted, sent in zip(segments[:lossy], sums[site], decoded, strict=False):
-            np.subtract(wanted, sent, out=segment.of(errors[site]))
+    def reduce(self, of_children: list[Leaves], is_root: bool) -> Leaves:
+        _, segments, lossy, (_, encode, decode) = self.part
+        sums = [segment.of(self._arrays) for segment in segments]
+        for message in of_children:
+            sums = list(map(_add_received, sums, decode(message)))
+        message = encode(sums)
+        if lossy:
+            self._wanted, self._sent = sums[:lossy], message
+        return message
 
-    height = tree.height
-    for depth in range(height, 0, -1):
-        messages = {site: encode(sums[site]) for site in at(depth)}
-        outgoing = {edge: (format, messages[edge[0]]) for edge in up(depth)}
-        receive = exchange.send(name, outgoing, exchange.of_steps)
-        for site in at(depth) if lossy else ():
-            keep_error(site, decode(messages[site]))
-        yield
-        for (site, _), message in receive(dict.fromkeys(down(depth - 1), format)).items():
-            sums[site] = list(map(add_received, sums[site], decode(message)))
+    def store(self, message: Leaves) -> None:
+        _, segments, _, (_, _, decode) = self.part
+        decoded = decode(message)
+        sum_parts.copy(decoded, [segment.of(self._totals) for segment in segments])
+        if self._wanted:
+            sent = decoded if self._sent is message else decode(self._sent)
+            for segment, wanted, x in zip(segments, self._wanted, sent, strict=False):
+                np.subtract(wanted, x, out=segment.of(self._errors))
 
-    results = [segment.of(totals) for segment in segments]
-    messages = {site: encode(sums[site]) for site in at(0)}
-    for depth in range(height + 1):
-        if not lossy:  # Logging the totals instead of the message frees its memory.
-            messages = {
-                site: sum_parts.copy(message, results) for site, message in messages.items()
-            }
-        if depth < height:
-            outgoing = {edge: (format, messages[edge[0]]) for edge in down(depth)}
-            receive = exchange.send(name, outgoing, exchange.of_steps)
-        for site in at(depth) if lossy else ():  # The children need not wait for the decoding.
-            sum_parts.copy(decode(messages[site]), results)
-            if depth == 0:
-                keep_error(site, results)
-        if depth < height:
-            yield
-            received = receive(dict.fromkeys(up(depth + 1), format))
-            messages = {site: message for (site, _), message in received.items()}
+
+def _add_received(own: np.ndarray, received: np.ndarray) -> np.ndarray:
+    """Returns the sum in the memory of the message, to which nothing else refers."""
+    return np.asarray(np.add(own, received, out=received if received.flags.writeable else None))

@@ -1,12 +1,15 @@
-"""The spanning trees along which sites add up and pass on values."""
+"""The spanning trees along which sites add up and pass on values, and the one walk of such a tree."""
 
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple, Self
+import functools
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple, Protocol, Self
 
 import networkx as nx
 
-Edge = tuple[int, int]
-"""A site in this process, and one of its neighbours."""
+from ccl_jax.graphs import centre
+from ccl_jax.sites._transport.formats import Format
+from ccl_jax.sites._transport.protection import Protection
+from ccl_jax.sites.driver.step.exchange import Exchange
 
 
 class Tree(NamedTuple):
@@ -35,14 +38,59 @@ class Tree(NamedTuple):
         """The largest depth."""
         return max(self.depths.values())
 
-    def at(self, depth: int, sites: Sequence[int]) -> list[int]:
-        """Returns those of some sites that have a depth."""
-        return [site for site in sites if self.depths[site] == depth]
 
-    def up(self, sites: Iterable[int]) -> list[Edge]:
-        """Returns the edges from some sites to their parents. The root has none."""
-        return [(site, self.parents[site]) for site in sites if site in self.parents]
+@functools.lru_cache(maxsize=16)
+def shallowest(members: nx.Graph) -> Tree:
+    """Returns a spanning tree of least height."""
+    return Tree.of(members, centre(members))
 
-    def down(self, sites: Iterable[int]) -> list[Edge]:
-        """Returns the edges from some sites to their children."""
-        return [(site, child) for site in sites for child in self.children[site]]
+
+class Encoding(Protocol):
+    """The values that one walk carries, and the way in which a site combines them."""
+
+    @property
+    def formats(self) -> tuple[Format, Format]:
+        """The formats of the messages on the way up, and on the way down."""
+
+    def reduce(self, of_children: list[Any], is_root: bool) -> Any:
+        """Returns the message to the parent, or at the root the message to all sites."""
+
+    def store(self, message: Any) -> None:
+        """Receives the message of the root."""
+
+
+def walk(
+    exchange: Exchange, name: str, tree: Tree, encoding: Encoding, protection: Protection
+) -> Iterator[None]:
+    """Reduces values up a tree, and broadcasts the result down.
+
+    It yields at every depth between sending and receiving, so that several walks can `advance_together`.
+    The order of the messages and additions does not depend on timing.
+    """
+    site, (up, down) = exchange.site, encoding.formats
+    depth, children, height = tree.depths[site], tree.children[site], tree.height
+    received: list[Any] = []
+    for level in range(height, 0, -1):
+        if level == depth:
+            exchange.send(
+                tree.parents[site], name, up, encoding.reduce(received, False), protection
+            )
+        yield
+        if level == depth + 1:
+            received = [exchange.receive(child, name, up) for child in children]
+    message = encoding.reduce(received, True) if depth == 0 else None
+    for level in range(height + 1):
+        if level == depth:
+            for child in children:
+                exchange.send(child, name, down, message, protection)
+            encoding.store(message)  # The children need not wait for this.
+        if level < height:
+            yield
+        if level + 1 == depth:
+            message = exchange.receive(tree.parents[site], name, down)
+
+
+def advance_together(walks: Sequence[Iterator[None]]) -> None:
+    """Completes walks of trees with equal heights. Each iteration advances all of them by one edge."""
+    for _ in zip(*walks, strict=True):
+        pass
