@@ -99,7 +99,7 @@ late = ["runs", "sites", "data.sets", "data.datasets"]
 assert not [name for name in late if f"ccl_jax.{name}" in sys.modules]
 assert "cifar10" in ccl_jax.data.datasets.REGISTRY and ccl_jax.tasks.heart
 assert "grpc" not in sys.modules and "train_at_site" in dir(ccl_jax)
-import ccl_jax.sites.driver.life, ccl_jax.sites.driver.training
+import ccl_jax.sites.driver.call, ccl_jax.sites.driver.meeting
 assert not {"ccl_jax.runs.trainer", "ccl_jax.runs.config"} & set(sys.modules)
 from ccl_jax import *
 """

@@ -15,7 +15,7 @@ VALUES = (
     r"CIFAR-10|\S+\.tar\.gz|https://\S+|(?<=but )data|neither|CCL_DOWNLOAD",
     r"photos|all in one folder|runs/[\w/.]+|mine\.py of algorithm mine|Mine",
     r"float32\[1, 3\]|'[\w-]+'|\.\.\.|(?<=unknown )algorithm|(?<=custom )algorithm",
-    r"cuda|dsgd|berlin|oslo|batch_size(?= is)|\blr(?= was)|connection refused",
+    r"cuda|dsgd|berlin|lyon|oslo|batch_size(?= is)|\blr(?= was)|connection refused",
     r"(?<=the )gradient(?= is)|(?<=\()cross-entropy.*?nan",
     r"\d[\d.:]*",
 )
