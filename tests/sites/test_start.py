@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from ccl_jax.sites.driver.call import Call
 from ccl_jax.sites.joint_run import training
 from tests.sites.test_connections import wait_until
 from tests.sites.test_sum_over_sites import begin, log_of, results
@@ -108,12 +109,16 @@ def test_the_others_prepare_again_for_a_site_that_returns_with_other_data(
     assert_one_complete_run(tmp_path, [a, b, begin(run_site, flags["c"])])
 
     before, after = sizes["c"]
-    assert after[2] < before[2] and sizes["a"] == sizes["b"] == [before, after]
-    assert capsys.readouterr().err.count("note: c has returned with other data") == 3
+    assert after[2] < before[2]
+    # A slow site offers the old sums until it is told, so its neighbour may prepare more than twice.
+    assert all(sizes[name][0] == before and sizes[name][-1] == after for name in "ab")
+    assert capsys.readouterr().err.count("note: c has returned with other data") >= 3
 
 
-def test_sites_of_different_runs_do_not_work_together(folder):
-    program = array_sites.classifier()
+@pytest.mark.parametrize("noticing", ["abc", "c"])
+def test_sites_of_different_runs_do_not_work_together(folder, monkeypatch, noticing):
+    program, review = array_sites.classifier(), Call._review_differences
+    monkeypatch.setattr(Call, "_review_differences", lambda x: x.name in noticing and review(x))
 
     def start(name, run, steps):
         return begin(array_sites.train, program, folder, name, steps=steps, workdir=run / name)
@@ -123,5 +128,5 @@ def test_sites_of_different_runs_do_not_work_together(folder):
         results([start(name, run, steps=2) for name in "abc"])
     for extension in [start(name, pilot if name == "c" else study, steps=4) for name in "abc"]:
         with pytest.raises(ValueError, match=r"c is in the run \w+\. Pass the .* of the same run"):
-            extension.result(60)
+            extension.result(SECONDS)
     assert summary_of(study / "a")["steps"] == 2

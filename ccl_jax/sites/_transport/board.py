@@ -77,6 +77,10 @@ class Row:
     expelled: dict[str, list[Any]] = dataclasses.field(default_factory=dict)
     failure: list[Any] = dataclasses.field(default_factory=list)
 
+    def offers_result(self, mark: str) -> bool:
+        """Whether the process offers the result of the call with this mark."""
+        return self.ended.get(mark) == []
+
 
 _TYPES = {x.name: typing.get_origin(x.type) or x.type for x in dataclasses.fields(Row)}
 

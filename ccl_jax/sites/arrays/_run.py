@@ -17,12 +17,13 @@ from ccl_jax.sites.driver import (
     absences,
     balancing,
     earlier_results,
+    handover,
     outcomes,
     points,
     run_identity,
     step_times,
 )
-from ccl_jax.sites.driver.call import FAREWELL_SECONDS, Call
+from ccl_jax.sites.driver.call import Call
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.meeting import Group
 from ccl_jax.sites.driver.outcomes import Result
@@ -87,7 +88,9 @@ class Run:
                 summary = self._train(saved)
             self._log.write("Saved the result.")
             self._succeed(summary, absent=summary["sites_without_result"])
-            return self._with_unconfirmed(summary, call.stay(call.connection.patience_seconds))
+            return self._with_unconfirmed(
+                summary, handover.stay(call, call.connection.patience_seconds)
+            )
 
     def finish_again(self, summary: Summary) -> Summary:
         """Completes the wait of a finished site if it was cut short; otherwise it stays offline."""
@@ -97,7 +100,7 @@ class Run:
             return summary
         self._log_start()
         with signals.stop_signals() as call.stop, call.connected():
-            unconfirmed = call.stay(min(call.connection.patience_seconds, FAREWELL_SECONDS))
+            unconfirmed = handover.stay(call, call.farewell_seconds)
         return self._with_unconfirmed(summary, unconfirmed)
 
     def serve(self, summary: Summary | None) -> Summary:
@@ -117,7 +120,7 @@ class Run:
                 f"Serving the result of the run {call.board.own.run} until a neighbour has saved it. "
                 "Repeat the training command at that neighbour."
             )
-            lacking = call.stay(0, serves=True)
+            lacking = handover.stay(call, 0, serves=True)
         names = [name for name in summary.get(_UNCONFIRMED, ()) if name in lacking]
         return self._with_unconfirmed(summary, names)
 
@@ -255,7 +258,9 @@ class Run:
         self._call.succeed(self._read, absent, frames.checksum(members))
 
     def _with_unconfirmed(self, summary: Summary, names: list[str]) -> Summary:
-        others = sorted({*summary.get(_OTHER_CONSENSUS, ()), *self._call.sites_with_other_result()})
+        others = sorted(
+            {*summary.get(_OTHER_CONSENSUS, ()), *handover.sites_with_other_result(self._call)}
+        )
         is_complete = summary["complete"] and not others
         summary = summary | {_UNCONFIRMED: names, _OTHER_CONSENSUS: others, "complete": is_complete}
         self._log.write(absences.describe(summary))

@@ -5,6 +5,7 @@ disclosure, consent    the messages of a run or sum, and the rule by which a sit
 ledger, recording      the record of all runs and sums of a site, and one call's entry
 call                   one run or sum: whom a site can meet, and how it leaves
 outcomes               the earlier calls of a program, whose results a neighbour may still need
+serving, handover      sends such a result; fetches one, and stays until the neighbours have it
 meeting                the meeting that starts, repairs and changes a group of sites
 points                 the state from which a group continues
 checkpoints            a site's states on its disk

@@ -1,7 +1,7 @@
 """One call of `sum_over_sites` or `train_at_site`: whom a site can meet, and how it leaves.
 
-A call ends with a result or with a failure, and the site stays until its neighbours know which. In all
-later calls, it hands the result to any neighbour that has missed it.
+A call ends with a result or with a failure, and the site stays until its neighbours know which. For the
+result, see `handover`.
 """
 
 import contextlib
@@ -15,14 +15,12 @@ import networkx as nx
 
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.sites._transport import comparison, diagnosis, failures, frames
-from ccl_jax.sites._transport.board import Board, Row, random_number, read_failure
+from ccl_jax.sites._transport.board import Board, Row, read_failure
 from ccl_jax.sites._transport.failures import Failure, Kind, Refusal
-from ccl_jax.sites._transport.formats import Arrays, Format, Json, Spec
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.node import Node
-from ccl_jax.sites._transport.protection import Protection
 from ccl_jax.sites._transport.session import Log
-from ccl_jax.sites.driver import outcomes, points, run_identity, waiting
+from ccl_jax.sites.driver import outcomes, points, run_identity, serving, waiting
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.sites.driver.outcomes import Offer, Outcome, Result, Roster
@@ -33,11 +31,9 @@ from ccl_jax.training.divergence import Diverged
 
 POLL_SECONDS = 0.05
 FAREWELL_SECONDS = 60.0
-"""The longest wait for a neighbour that may already have left, even with --patience=inf."""
 
 # After a crash, a neighbour may consider the old connection alive until it notices the silence.
 _DUPLICATE_SECONDS = 45
-_FACTS, _ARRAYS = "result report", "result"
 _SAME_CALLS = (
     "Make the same calls in the same order at all sites, and pass the same --workdir to all calls of a "
     "site. To rejoin a run, pass its original --workdir; to start a new one, first stop all sites."
@@ -57,7 +53,7 @@ class ChangedValues(ValueError):
 
 
 class Finished(Exception):
-    """A neighbour has the result of this call, which this site should `fetch`."""
+    """A neighbour has the result of this call, which this site should fetch."""
 
     def __init__(self, neighbor: int) -> None:
         super().__init__(neighbor)
@@ -85,6 +81,8 @@ class Call:
       board: The rows of all processes.
       node: The site's server and clients.
       recording: The call's entry in the ledger.
+      outcomes: The calls that this site has ended.
+      server: Gives their results to the neighbours.
       absent: The sites that have left the run before this call.
       prepares_run: Whether this is a sum before the run of a command, which can `StartAgain`.
       stop: Returns the number of a signal that asks this site to stop, or 0.
@@ -122,15 +120,15 @@ class Call:
         self.prepares_run = False
         self.stop: Callable[[], int] = lambda: 0
         self._timer = waiting.WaitTimer(self.links.values())
-        self._outcomes = outcomes.of(connection)
+        self.outcomes = outcomes.of(connection)
+        self.server = serving.Server(self.outcomes, self.board, self.links, log)
         self._own_mark = outcomes.mark(name, own.entry["workdir"])
-        self._outcomes.return_to(self._own_mark)
+        self.outcomes.return_to(self._own_mark)
         # Only one call gives up on these sites, so that its repetition can wait for them.
-        self.absent, self._outcomes.absent = self._outcomes.absent, frozenset()
+        self.absent, self.outcomes.absent = self.outcomes.absent, frozenset()
         self._polled_rows: Mapping[int, Row] = {}
         self._differs: dict[tuple[int, str, str], bool] = {}
         self._first_difference_at: float | None = None
-        self._served: set[str] = set()
         self.board.publish(name=self.name, call=name, mark=self._own_mark)
         if roster:
             self.begin(roster)
@@ -139,6 +137,11 @@ class Call:
     def consents(self) -> bool:
         """Whether the gate admits exact messages: the site consents, and its ledger lists some."""
         return self.connection.trusts_peers and bool(self.disclosure.exact)
+
+    @property
+    def farewell_seconds(self) -> float:
+        """The longest wait for a neighbour that may already have left, even with --patience=inf."""
+        return min(self.connection.patience_seconds, FAREWELL_SECONDS)
 
     @contextlib.contextmanager
     def connected(self, refusal: Refusal | None = None) -> Iterator[None]:
@@ -150,7 +153,7 @@ class Call:
                 self.board.publish(
                     settings=self.settings, entry={} if self.roster else self.own.entry
                 )
-                self._publish_outcomes()
+                self.server.publish()
             else:
                 self._publish_failure(failures.of_refusal(self.name, str(refusal)))
             stack.enter_context(self.node)
@@ -193,7 +196,8 @@ class Call:
         if self._polled_rows is not self.board.rows:
             self._polled_rows = self.board.rows
             for link in self.links.values():
-                self._answer(link, self.board.of_neighbor(link))
+                self._share_roster(self.board.of_neighbor(link))
+                self.server.answer(link)
 
     def report_wait(self, text: str) -> None:
         """Tells the operator about a long wait, with the state of each link that does not work."""
@@ -227,13 +231,13 @@ class Call:
           Finished: If a neighbour has the result.
         """
         for neighbor, link in self.links.items():
-            has_result = self.board.of_neighbor(link).ended.get(self.board.own.mark) == []
+            has_result = self.board.of_neighbor(link).offers_result(self.board.own.mark)
             if has_result and link.connection is not None:
                 raise Finished(neighbor)
         self._review_failures()
         self._review_differences()
         if not self.roster and (begun := [x.roster for x in self.peers().values() if x.roster]):
-            self._join(begun[0])
+            self.join(begun[0])
 
     def failure_of(self, link: Link) -> Failure | None:
         """Returns the reason why a neighbour has left this call, once it is not worth waiting for."""
@@ -255,7 +259,11 @@ class Call:
         if not row.failure or row.is_check or row.name == self.name or own.ended.get(row.mark):
             return False
         is_running = self.roster and self.disclosure.subject == "run"
-        return not is_running or row.mark in outcomes.marks(own.call, self.roster, self.graph)
+        if not is_running or row.mark in outcomes.marks(own.call, self.roster, self.graph):
+            return True
+        # Sites of different runs leave together, even if one has gone before the others compared it.
+        is_difference = row.settings and read_failure(row.failure).kind is Kind.REFUSAL
+        return bool(is_difference) and not any(x.has_met for x in self.board.rows.values())
 
     def _review_failures(self) -> None:
         """Leaves after any site's refusal, and if the sites that have not failed are too few."""
@@ -286,10 +294,9 @@ class Call:
         if not self.board.own.has_met and any(row.has_met for row in different):
             raise Unfit(problem)
         self._first_difference_at = self._first_difference_at or time.monotonic()
-        seconds = min(self.connection.patience_seconds, FAREWELL_SECONDS)
         # Waiting for all sites lets one message list all differences.
         is_complete = {row.name for row in rows.values()} >= set(self.connection.names)
-        is_late = time.monotonic() - self._first_difference_at > seconds
+        is_late = time.monotonic() - self._first_difference_at > self.farewell_seconds
         if (is_complete or is_late) and not any(row.has_met for row in rows.values()):
             self.leave(Failure(self.name, problem, Kind.REFUSAL))
         self.warn(f"warning: {problem}")
@@ -301,7 +308,15 @@ class Call:
             self._differs[key] = describe_differences([own, row]) is not None
         return self._differs[key]
 
-    def _join(self, roster: Roster) -> None:
+    def _share_roster(self, row: Row) -> None:
+        """Publishes the roster if a neighbour has come to this call without it."""
+        own = self.board.own
+        is_new = row.token and not row.run and row.view != (own.view or None)
+        if self.roster and is_new and _are_in_same_call(own, row):
+            self.board.publish(roster=list(self.roster))
+
+    def join(self, roster: Roster) -> None:
+        """Takes part in a call that the others have begun, if this site's data are those in it."""
         try:
             self.own.check_joined(roster)
         except ValueError as error:
@@ -313,139 +328,16 @@ class Call:
                 self.leave(failures.of_new_data(self.name))
         self.begin(roster)
 
-    # Results.
+    # The end of the call.
 
     def succeed(
         self, read: Callable[[], Result], absent: Sequence[str] = (), checksum: str = ""
     ) -> None:
         """Records that the result is stored, and offers it from now on; the `absent` sites lack it."""
         offer = Offer(read, self.settings, self.disclosure.of_results, self.consents, checksum)
-        self._outcomes.calls[self._own_mark] = Outcome(self._call_name, self.roster, offer)
-        self._outcomes.absent = frozenset(absent)
-        self._publish_outcomes()
-
-    def fetch(self, neighbor: int, specs: Sequence[Spec]) -> Result | None:
-        """Receives the result from a neighbour; returns None if that neighbour is lost meanwhile."""
-        link, board = self.links[neighbor], self.board
-        instance, own_mark, channel = link.outages.instance, board.own.mark, random_number()
-
-        def wait() -> None:
-            self.poll()
-            is_offered = board.of_neighbor(link).ended.get(own_mark) == []
-            is_away = link.outages.exceed(min(self.connection.patience_seconds, FAREWELL_SECONDS))
-            if link.outages.instance != instance or is_away or not is_offered:
-                raise Finished(neighbor)
-
-        link.open(channel)
-        link.outages.reset()
-        board.publish(token=0, view=0, wants=channel, source=neighbor)
-        try:
-            sent = link.receive(_FACTS, Json(_is_valid_result), wait)
-            settings = {self.name: self.settings, link.name: sent["settings"]}
-            if problem := comparison.describe_sites(settings):
-                raise Unfit(problem)
-            if not self.roster:
-                self._join(sent["roster"])
-            arrays = link.receive(_ARRAYS, Arrays(tuple(specs), allows_non_finite=True), wait)
-        except Finished:
-            return None
-        except frames.Refused as refused:
-            self.leave(failures.of_invalid_message(link.name, str(refused)))
-        finally:
-            board.publish(wants=0)
-        return Result(self.roster, sent["facts"], arrays)
-
-    def stay(self, seconds: float, serves: bool = False) -> list[str]:
-        """Waits until the neighbours have the result, and returns those that may lack it.
-
-        Args:
-          seconds: How long to wait for a neighbour that is away.
-          serves: Whether to wait at least until one neighbour has fetched and saved the result.
-        """
-        board, began, confirmed = self.board, time.monotonic(), set[str]()
-
-        def is_awaited(link: Link) -> bool:
-            row = board.of_neighbor(link)
-            if row.ended.get(board.own.mark) == []:
-                confirmed.add(link.name)
-            if link.name in confirmed:
-                return self._must_tell(link, "ended")
-            if row.failure and read_failure(row.failure).kind is not Kind.EXCEPTION:
-                return False
-            if link.connection is None:
-                return not link.outages.exceed(seconds)
-            is_on_its_way = row.mark in board.own.ended and not row.is_check
-            return is_on_its_way or time.monotonic() - began <= seconds
-
-        self.begin_wait()
-        with contextlib.suppress(Stopped):
-            while True:
-                rows = board.rows
-                awaited = [link.name for link in self.links.values() if is_awaited(link)]
-                if not awaited and (not serves or confirmed & self._served):
-                    break
-                self.poll()
-                text = (
-                    f"This site's result is saved. Waiting for {', '.join(awaited) or 'a neighbour'} "
-                    "to save the result too; Ctrl-C ends the wait."
-                )
-                self.report_wait(text)
-                board.wait(rows, POLL_SECONDS / 5)
-        self._outcomes.absent -= confirmed
-        return [link.name for link in self.links.values() if link.name not in confirmed]
-
-    def sites_with_other_result(self) -> list[str]:
-        """Returns the known sites that have stored another result of this call than this site."""
-        own = self.board.own
-        checksum = own.results.get(own.mark)
-        rows = self.board.rows.values()
-        names = {row.name for row in rows if row.results.get(own.mark, checksum) != checksum}
-        return [name for name in self.connection.others if checksum and name in names]
-
-    def _answer(self, link: Link, row: Row) -> None:
-        """Gives a neighbour the roster or the result that it lacks."""
-        own = self.board.own
-        is_new = row.token and not row.run and row.view != (own.view or None)
-        if self.roster and is_new and _are_in_same_call(own, row):
-            self.board.publish(roster=list(self.roster))
-        if row.wants in (0, link.channel) or row.source != own.site:
-            return
-        outcome = self._outcomes.by_mark(self.links).get(row.mark)
-        if outcome is None or not isinstance(offer := outcome.end, Offer):
-            return
-        try:
-            result = offer.read()
-        except (OSError, ValueError):
-            result = None
-        if result is None or result.roster != outcome.roster:
-            self._outcomes.calls = {
-                k: x for k, x in self._outcomes.calls.items() if x is not outcome
-            }
-            self._publish_outcomes()
-            return
-        facts = {"settings": offer.settings, "roster": result.roster, "facts": result.facts}
-        messages: list[tuple[str, Format, Any]] = [
-            (_FACTS, Json(_is_valid_result), facts),
-            (_ARRAYS, Arrays(tuple(map(Spec.of, result.arrays))), result.arrays),
-        ]
-        link.open(row.wants)
-        for name, format, value in messages:
-            link.send(name, format, value, offer.protection, offer.consents)
-        self._served.add(link.name)
-        self.log.write(f"Sending the result of the {outcome.name} to {link.name}.")
-
-    def _publish_outcomes(self) -> None:
-        ended: dict[str, list[Any]] = {}
-        results: dict[str, str] = {}
-        for mark, (_, _, end) in self._outcomes.by_mark(self.links).items():
-            if isinstance(end, Failure):
-                ended[mark] = list(end)
-            elif end.consents or end.protection is not Protection.NONE:
-                ended[mark] = []
-                results |= {mark: end.checksum} if end.checksum else {}
-        self.board.publish(ended=ended, results=results)
-
-    # Failures.
+        self.outcomes.calls[self._own_mark] = Outcome(self._call_name, self.roster, offer)
+        self.outcomes.absent = frozenset(absent)
+        self.server.publish()
 
     def _publish_failure(self, failure: Failure) -> None:
         """Only the first reason counts."""
@@ -458,22 +350,23 @@ class Call:
         failure = read_failure(self.board.own.failure)
         if self.roster:
             outcome = Outcome(self._call_name, self.roster, failure.without_return())
-            self._outcomes.calls.setdefault(self._own_mark, outcome)
+            self.outcomes.calls.setdefault(self._own_mark, outcome)
         # A site can refuse before it has met its neighbours.
         links = [
             x for x in self.links.values() if failure.kind is Kind.REFUSAL or x.outages.instance
         ]
         self.begin_wait()
         while not self.stop() and (
-            names := [x.name for x in links if self._must_tell(x, "failure")]
+            names := [x.name for x in links if self.must_tell(x, "failure")]
         ):
             text = f"{failure.message} Waiting to tell {', '.join(names)}; Ctrl-C ends the wait."
             self.report_wait(text)
             time.sleep(POLL_SECONDS / 5)
 
-    def _must_tell(self, link: Link, field: str) -> bool:
-        seconds = min(self.connection.patience_seconds, FAREWELL_SECONDS)
-        return not self.board.has_told(link, field) and not link.outages.exceed(seconds)
+    def must_tell(self, link: Link, field: str) -> bool:
+        """Whether to wait until a neighbour has confirmed a field of this site's row."""
+        is_away = link.outages.exceed(self.farewell_seconds)
+        return not self.board.has_told(link, field) and not is_away
 
 
 def describe_differences(rows: Sequence[Row]) -> str | None:
@@ -502,8 +395,3 @@ def _is_valid_row(row: Row) -> bool:
     entries = [*row.roster, *[row.entry] * bool(row.entry)]
     has_offer = points.is_valid_offer(row.offer) or not (row.token or row.offer)
     return has_offer and all(map(run_identity.is_valid_entry, entries))
-
-
-def _is_valid_result(value: Any) -> bool:
-    has_fields = frames.has_fields(value, {"settings": dict, "roster": list, "facts": dict})
-    return has_fields and all(map(run_identity.is_valid_entry, value["roster"]))

@@ -22,7 +22,7 @@ from ccl_jax.sites._transport.board import Row, random_number
 from ccl_jax.sites._transport.formats import Arrays, Format, Spec
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.protection import Protection
-from ccl_jax.sites.driver import key_agreement, waiting
+from ccl_jax.sites.driver import handover, key_agreement, waiting
 from ccl_jax.sites.driver.call import POLL_SECONDS, Call, Finished
 from ccl_jax.sites.driver.outcomes import Result
 from ccl_jax.sites.driver.points import Offer
@@ -86,7 +86,7 @@ class Group(Exchange):
                 with contextlib.suppress(Broken), self._delivering():
                     return work(offers), None
             except Finished as finished:
-                if (result := self.call.fetch(finished.neighbor, specs)) is not None:
+                if (result := handover.fetch(self.call, finished.neighbor, specs)) is not None:
                     return result, self.call.links[finished.neighbor].name
 
     def meet(self, offer: Offer) -> dict[int, Offer]:

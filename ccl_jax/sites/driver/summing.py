@@ -18,8 +18,8 @@ from ccl_jax.sites._transport import comparison
 from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.formats import Spec
 from ccl_jax.sites._transport.protection import Protection
-from ccl_jax.sites.driver import fingerprints, outcomes, stored_sums
-from ccl_jax.sites.driver.call import FAREWELL_SECONDS, Call, ChangedValues
+from ccl_jax.sites.driver import fingerprints, handover, outcomes, stored_sums
+from ccl_jax.sites.driver.call import Call, ChangedValues
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.sites.driver.meeting import Group
@@ -150,8 +150,7 @@ def total(
         call.succeed(read)
         if not stored.is_confirmed:
             with call.connected():
-                seconds = min(connection.patience_seconds, FAREWELL_SECONDS)
-                _confirm(call, directory, label, stored, seconds)
+                _confirm(call, directory, label, stored, call.farewell_seconds)
     pairs = zip(stored.shared["sums"], summands.arrays, strict=True)
     arrays = [np.array(numbers, like.dtype).reshape(like.shape) for numbers, like in pairs]
     return Result(stored.shared["entries"], {}, arrays)
@@ -167,7 +166,7 @@ def settings_of_stored(directory: RunDirectory) -> dict[str, Any]:
 
 def offer_stored(call: Call, directory: RunDirectory) -> None:
     """Offers all sums in a directory during a call, even if the program has not repeated them."""
-    calls, place = outcomes.of(call.connection).calls, call.own.entry["workdir"]
+    calls, place = call.outcomes.calls, call.own.entry["workdir"]
     for label, origin in stored_sums.origins(directory).items():
         protection = Protection.NONE if origin.is_exact else Protection.PRIVATE
         read = functools.partial(_read, directory, label)
@@ -206,7 +205,7 @@ def _compute(call: Call, summands: Summands) -> StoredSum:
 def _confirm(
     call: Call, directory: RunDirectory, label: str, stored: StoredSum, seconds: float
 ) -> None:
-    if names := call.stay(seconds):
+    if names := handover.stay(call, seconds):
         call.log.note(
             f"warning: {', '.join(names)} did not confirm the sum {label!r}. This site continues, and "
             "offers the sum again while it trains or repeats this call."

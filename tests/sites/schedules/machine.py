@@ -21,7 +21,7 @@ from ccl_jax.network import _sum_plan, _tiles
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.storage import directory, signals
 from ccl_jax.sites._transport import diagnosis, frames, link, node
-from ccl_jax.sites.arrays import _description, _function, _result, _run
+from ccl_jax.sites.arrays import _description, _function, _result
 from ccl_jax.sites.driver import (
     balancing,
     call,
@@ -30,7 +30,6 @@ from ccl_jax.sites.driver import (
     meeting,
     outcomes,
     replicas,
-    summing,
 )
 from ccl_jax.sites.driver.checkpoints import SiteCheckpoints
 from ccl_jax.sites.driver.step import site_step
@@ -120,8 +119,7 @@ def install(patch):
     patch.setattr(link, "_POLL_SECONDS", 0.02)
     patch.setattr(meeting, "_RETURN_SECONDS", 1.0)
     # Like the real value, this outlasts the outages that --patience=inf is expected to survive unaided.
-    for module in (call, summing, _run):
-        patch.setattr(module, "FAREWELL_SECONDS", 1.5)
+    patch.setattr(call, "FAREWELL_SECONDS", 1.5)
     _install_processes(patch)
     _install_disks(patch)
     _install_small_parts(patch)
@@ -154,7 +152,7 @@ def _install_processes(patch):
     patch.setattr(outcomes, "of", lambda _: local.life.calls)
     patch.setattr(signals, "stop_signals", lambda: contextlib.nullcontext(local.life.check))
     _before(patch, call.Call, "poll", interrupt_sum)
-    _before(patch, call.Call, "_must_tell", lambda *_: local.life.check())
+    _before(patch, call.Call, "must_tell", lambda *_: local.life.check())
     # NumPy parses the headers of its files with `ast`, which is not thread-safe in Python 3.11.
     parse, parsing = ast.parse, threading.RLock()
     patch.setattr(ast, "parse", parse_alone)
