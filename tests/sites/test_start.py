@@ -65,6 +65,15 @@ def test_all_sites_exit_with_all_differences(kind, action, tmp_path, capsys):
     assert not [*tmp_path.glob("*/site.json"), *tmp_path.glob("*/sum-*")]
 
 
+def test_the_message_omits_what_follows_from_a_differing_flag(tmp_path, capsys):
+    flags = write_sites("table", tmp_path)
+    flags["c"].append("--dp_epsilon=3")
+    assert real_sites.exit_codes_in_threads(list(flags.values())) == [2, 2, 2]
+    difference = real_sites.common_difference(capsys.readouterr().err, sites=3)
+    assert "--dp_epsilon is None at a, b and 3.0 at c" in difference
+    assert all(phrase.startswith("--") for phrase in difference.split(": ")[-1].split("; "))
+
+
 def test_the_others_wait_for_a_site_that_corrects_a_cell(tmp_path):
     flags, file = write_sites("table", tmp_path), tmp_path / "data/c/t.csv"
     correct = file.read_text()

@@ -51,7 +51,8 @@ def describe_sites(settings: Mapping[str, Mapping[str, Any]]) -> str | None:
     names for their columns. Each key is compared among the sites that have it.
     """
     sites = sorted(settings)
-    phrases: list[str] = []
+    causes: list[str] = []
+    effects: list[str] = []
     sentences: list[str] = []
     for key in dict.fromkeys(key for site in sites for key in settings[site]):
         values = {site: settings[site][key] for site in sites if key in settings[site]}
@@ -63,8 +64,9 @@ def describe_sites(settings: Mapping[str, Mapping[str, Any]]) -> str | None:
             problems = (_describe_sent_columns(name, *one, *other) for one, other in pairs)
             sentences += itertools.islice(filter(None, problems), 1)
         elif len(parties := _parties(values)) > 1:
-            phrases.append(_describe_parties(labels.of(key), parties))
-    if phrases:
+            phrase = _describe_parties(labels.of(key), parties)
+            (effects if key.startswith(labels.DERIVED) else causes).append(phrase)
+    if phrases := causes or effects:
         sentences.append(
             f"The sites differ: {_joined(phrases)}. Start all sites with the same settings, code, site "
             "file and versions."

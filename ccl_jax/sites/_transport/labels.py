@@ -6,6 +6,9 @@ INITIAL_PARAMETERS = "initial_parameters:"
 COLUMNS = "columns:"
 """The prefix of a key that continues with the name of an array, such as inputs['labs']."""
 
+DERIVED = "derived:"
+"""The prefix of a key whose value follows from others, and is reported only if those are equal."""
+
 _LABELS = {
     "program": "the kind of program",
     "algorithm_name": "the algorithm",
@@ -33,6 +36,7 @@ _LABELS = {
 
 def of(key: str) -> str:
     """Returns the phrase for a key. The name of an argument or setting is its own phrase."""
+    key = key.removeprefix(DERIVED)
     if not key.startswith(INITIAL_PARAMETERS):
         return _LABELS.get(key, key)
     first, _, last = key.removeprefix(INITIAL_PARAMETERS).partition("..")

@@ -165,12 +165,12 @@ def sum_over_sites(
         values = TaskValues(values, Disclosure("sum", [content], obstacles, remedy), None)
     values, sent, refusal, settings, is_gathered = values
     if is_gathered:
-        summands = Summands([], frames.checksum(values), {}, {"value": values})
+        summands = Summands([], frames.checksum(values), {}, {}, {"value": values})
     else:
         try:
             summands = _summands(values, name, len(connection.entries))
         except Refusal as problem:  # The other sites must learn of it.
-            summands, refusal = Summands([], "", {}, {}), refusal or problem
+            summands, refusal = Summands([], "", {}, {}, {}), refusal or problem
     summands = summands._replace(
         settings={**settings, **summands.settings}, prepares_run=prepares_run
     )
@@ -222,10 +222,10 @@ def _summands(values: PyTree, site: str, count: int) -> Summands:
     if not any(array.size for array in arrays):
         raise Refusal(f"At {site}, values has no numbers. Pass at least one.")
     layout = frames.checksum(list(forms.items()))
-    settings: dict[str, Any] = {"the list of leaves": list(forms), **forms}
+    form: dict[str, Any] = {"the list of leaves": list(forms), **forms}
     if len(forms) > _MAX_NAMED_LEAVES:
-        settings = {"the list of leaves": comparison.fingerprint(layout, [])}
-    return Summands(arrays, layout, settings | _columns.to_settings(columns, count), {})
+        form = {"the list of leaves": comparison.fingerprint(layout, [])}
+    return Summands(arrays, layout, form, _columns.to_settings(columns, count), {})
 
 
 def _checked_array(leaf: Any, count: int) -> np.ndarray:

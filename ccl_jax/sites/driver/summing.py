@@ -14,7 +14,7 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.sites._transport import comparison
+from ccl_jax.sites._transport import comparison, labels
 from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.formats import Spec
 from ccl_jax.sites._transport.protection import Protection
@@ -39,13 +39,15 @@ class Summands(NamedTuple):
     Attributes:
       arrays: Its finite float64 and int64 arrays, whose sums cannot overflow.
       layout: A checksum of their names, original dtypes and shapes.
-      settings: The values that must be equal at all sites, such as these shapes.
+      form: The same information, as values that must be equal at all sites.
+      settings: Further values that must be equal.
       facts: JSON values that all sites receive in the roster.
       prepares_run: Whether the sum precedes the run of a command, which can `StartAgain`.
     """
 
     arrays: list[np.ndarray]
     layout: str
+    form: Mapping[str, Any]
     settings: Mapping[str, Any]
     facts: dict[str, Any]
     prepares_run: bool = False
@@ -129,8 +131,12 @@ def total(
     connection = dataclasses.replace(
         connection, secure_sums=any(content.is_masked for content in disclosure.contents)
     )
-    settings = {**fingerprints.versions(), **summands.settings, **settings_of_stored(directory)}
-    settings["secure_sums"] = connection.secure_sums
+    form = {**summands.form, "secure_sums": connection.secure_sums}
+    if summands.prepares_run:  # The flags of the command decide what it sums.
+        form = {labels.DERIVED + key: value for key, value in form.items()}
+    settings = (
+        fingerprints.versions() | {**summands.settings, **form} | settings_of_stored(directory)
+    )
     roster = stored.shared["entries"] if stored else ()
     call = Call(
         connection, directory.path, log, graph, f"sum {label}", settings, own, disclosure, roster

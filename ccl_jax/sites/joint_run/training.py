@@ -1,5 +1,6 @@
 """Trains a run with `train_at_site`, and writes the files from which its models are loaded."""
 
+import dataclasses
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -121,8 +122,10 @@ def _train_at_site(
         # The sites have a common model only at the end of a round.
         every = -(-epoch_steps // config.local_steps) * config.local_steps
         arguments = {**arguments, "validation": setup.validation, "validate_every": every}
+    # The notes of the run know the sizes of the batches.
+    parts = dataclasses.replace(setup.parts, warns_of_masks=False)
     return train_at_site(
-        setup.parts.step,
+        parts.step,
         setup.state,
         data,
         model_state=setup.model_state,

@@ -58,6 +58,7 @@ class StepParts(Procedure):
       wants_masks: The argument `secure_sums`, which real sites resolve if it is None.
       constants: Large arrays that the model closes over. A real site passes them to its compiled step.
       bind: Returns the model, given these arrays; None if it has none.
+      warns_of_masks: Whether to warn that masked batches may differ in size.
     """
 
     model: FunctionalModel
@@ -68,6 +69,7 @@ class StepParts(Procedure):
     wants_masks: bool | None = None
     constants: PyTree = None
     bind: Callable[[PyTree], FunctionalModel] | None = None
+    warns_of_masks: bool = True
     _checked_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
     _warned_masks: set[tuple[int, ...]] = dataclasses.field(default_factory=set)
     _subset_forms: dict[tuple[str, ...], str] = dataclasses.field(default_factory=dict)
@@ -231,7 +233,8 @@ class StepParts(Procedure):
         if objective.privacy is not None:
             new_state, metrics = budget.enforce(objective.privacy, state, new_state, metrics)
         else:  # A private step must not react to one example.
-            if _has_mask(batch) and stacked.mask.shape[1:] not in self._warned_masks:
+            is_new_mask = _has_mask(batch) and stacked.mask.shape[1:] not in self._warned_masks
+            if self.warns_of_masks and is_new_mask:
                 step_warnings.of_mask(self.choices)
                 self._warned_masks.add(stacked.mask.shape[1:])
             if objective.loss_fn is None:
