@@ -353,6 +353,13 @@ def test_a_sum_is_repeated_if_a_site_is_lost_during_it(tmp_path):
     assert results[:1] + results[2:] == [4] * 4
 
 
+def test_the_patience_begins_when_a_site_connects(tmp_path):
+    call = Sites(2, tmp_path).call(0)
+    time.sleep(2)  # The site compiles its step.
+    with call.connected():
+        assert not call.links[1].outages.exceed(2)
+
+
 @pytest.mark.parametrize("megabytes", [10, pytest.param(500, marks=pytest.mark.slow)])
 def test_large_messages_arrive(megabytes):
     sites = Sites()

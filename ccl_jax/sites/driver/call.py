@@ -156,6 +156,8 @@ class Call:
                 self.server.publish()
             else:
                 self._publish_failure(failures.of_refusal(self.name, str(refusal)))
+            for link in self.links.values():  # The neighbours were not away while this site compiled.
+                link.outages.reset()
             stack.enter_context(self.node)
             try:
                 if refusal is not None:
