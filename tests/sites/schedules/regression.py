@@ -30,7 +30,8 @@ def data_of(name, fold, is_changed=False):
     random = np.random.default_rng([ord(name), fold])
     x = random.normal(size=(SIZES["abcde".index(name)], 3)).astype(np.float32)
     y = x @ random.normal(size=3).astype(np.float32)
-    y[0] += is_changed
+    if is_changed:
+        y[0] = -y[0]  # This also changes the class, which is the sign.
     return x, y
 
 

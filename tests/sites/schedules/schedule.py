@@ -30,6 +30,7 @@ _CAUSES = {
     "No space left on device": ["full disk"],
     "has raised an exception (OSError)": ["full disk"],
     "examples or labels have changed": ["changed data"],
+    "the validation data is not the same": ["changed data"],
     "has lost its last checkpoint": DAMAGES,
     # Even without a fault, a busy machine can exceed the short patience.
     "left the previous run and has not returned": [*OUTAGES, *DAMAGES, "slow link"],
@@ -222,7 +223,7 @@ class Schedule:
         is_explained = any(part in message and self.has(*x) for part, x in _CAUSES.items())
         if not is_explained or not isinstance(error, ValueError | OSError):
             raise AssertionError(f"{name} has failed without a cause: {message}") from error
-        if "have changed" in message:
+        if "have changed" in message or "the validation data" in message:
             self._changed ^= {name}
         aside = self.folder / f"aside-{name}"
         if "has lost its last checkpoint" in message:

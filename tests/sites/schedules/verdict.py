@@ -2,6 +2,7 @@
 
 import collections
 import itertools
+import math
 
 import jax
 import numpy as np
@@ -47,15 +48,14 @@ def _check_repetitions(schedule: Schedule) -> None:
     plan = schedule.plan
     if schedule.has(*DAMAGES) or not plan.checkpoint_every:
         return
-    under_way = {"diloco": 5, "fedavg": 3}.get(plan.method, 2 * len(plan.names))
+    round_steps = {"diloco": 5, "fedavg": 3}.get(plan.method, 1)
+    interval = math.ceil(plan.checkpoint_every / round_steps) * round_steps
+    under_way = round_steps if round_steps > 1 else 2 * len(plan.names)
     for name in plan.names:
         steps = [x for x in schedule.steps if x.site == name]
         for before, after in itertools.pairwise(steps):
             if before.call == after.call:
-                assert before.step - after.step <= plan.checkpoint_every + under_way, (
-                    before,
-                    after,
-                )
+                assert before.step - after.step <= interval + under_way, (before, after)
 
 
 def _check_report(schedule: Schedule, call: Call, summary: dict, steps: list[Step]) -> None:
