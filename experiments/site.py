@@ -48,7 +48,7 @@ from ccl_jax.runs.storage import formats, saved_settings, signals, site_task_fil
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.summary import seeds_table
 from ccl_jax.sites import identity
-from ccl_jax.sites.driver import absences, consent
+from ccl_jax.sites.driver import consent
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.rehearsal import Findings
 from ccl_jax.sites.images import description, joint_training, site_images, site_runs
@@ -93,6 +93,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     site_ledger.define(values)
     site_flags.define_settings(values, SETTINGS)
     values["agents"].help = "not supported, because each site trains one model"
+    for name in (*_ONLY_OF_SIMULATIONS, "seeds", "on_divergence"):
+        values[name].help = f"only with --simulate: {values[name].help}"
     values["workdir"].help = "run directory; default: runs/NAME with --name, otherwise a new one"
 
     def body() -> None:
@@ -312,7 +314,6 @@ def _train(
     if "early_stopping" in arguments:
         hosts.tell(f"The validation has selected the model after epoch {summary['epoch']}.")
     _tell_results(run, summary)
-    hosts.tell(absences.describe(summary))
     if "measured_bytes" in summary:
         hosts.tell(_describe_traffic(summary["measured_bytes"]))
     hosts.tell(f"run directory: {run.directory.path}")

@@ -49,6 +49,14 @@ _NAMES = (
     "alone",
 )
 _NOT_OF_LINKS = {"site_batch_size", "early_stopping", "alone"}
+_ADVICE = {
+    "Repeat the call": "Repeat the command",
+    "Restore the original program, or pass a new workdir": (
+        "Pass the original flags, including --epochs, or pass a new --workdir"
+    ),
+    "pass more steps": "pass more --epochs",
+    "another --workdir and without --resume": "a new --workdir at every site",
+}
 _OF_REAL_SITES = {
     *("name", "key", "listen", "proxy", "check", "serve", "min_sites"),
     *("trust_peers", "ledger", "dp_total_epsilon"),
@@ -160,9 +168,10 @@ def arguments(connection: Connection, connecting: Mapping[str, Any]) -> dict[str
 
 @contextlib.contextmanager
 def rewording_advice() -> Iterator[None]:
-    """Rewords the advice of `train_at_site` for the command."""
+    """Rewords the advice of `train_at_site` and of the trainer for a site's command."""
     try:
         yield
     except (Stopped, ValueError) as error:
-        error.args = (str(error).replace("Repeat the call", "Repeat the command"),)
+        for advice, for_command in _ADVICE.items():
+            error.args = (str(error).replace(advice, for_command),)
         raise

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites._transport import frames, identity
 from ccl_jax.sites._transport.board import Board
+from ccl_jax.sites._transport.failures import Refusal
 from ccl_jax.sites._transport.formats import Arrays, Spec
 from ccl_jax.sites._transport.link import Link
 from ccl_jax.sites._transport.node import Node
@@ -351,6 +352,26 @@ def test_a_sum_is_repeated_if_a_site_is_lost_during_it(tmp_path):
 
     results = work_together(sites, work, min_sites=3, patience_seconds=0.2)
     assert results[:1] + results[2:] == [4] * 4
+
+
+def test_a_refusing_site_does_not_wait_for_a_neighbor_that_another_has_told(tmp_path):
+    sites = Sites(3, tmp_path)
+    sites.graph = nx.cycle_graph(3)
+    (unreachable,) = free_addresses(1)
+
+    def refuse():
+        call = sites.call(0, entries=sites.changed(2, address=unreachable))
+        with pytest.raises(ValueError, match="No"), call.connected():
+            wait_until(lambda: len(call.board.reachable()) == 3)
+            raise Refusal("No.")
+
+    def hear(site):
+        with pytest.raises(ValueError, match="a has refused to continue: No"):
+            meet(sites.call(site, entries=sites.changed(0, address=unreachable)))
+
+    began = time.monotonic()
+    in_threads(refuse, lambda: hear(1), lambda: hear(2))
+    assert time.monotonic() - began < calls.FAREWELL_SECONDS / 2
 
 
 def test_the_patience_begins_when_a_site_connects(tmp_path):

@@ -1,11 +1,13 @@
 """The start of `experiments.site`: sites that differ, and sites that correct their data."""
 
 import re
+import threading
 
 import numpy as np
 import pandas as pd
 import pytest
 
+from ccl_jax.sites.arrays._states import States
 from ccl_jax.sites.driver.call import Call
 from ccl_jax.sites.joint_run import training
 from tests.sites.test_connections import wait_until
@@ -122,6 +124,30 @@ def test_the_others_prepare_again_for_a_site_that_returns_with_other_data(
     # A slow site offers the old sums until it is told, so its neighbour may prepare more than twice.
     assert all(sizes[name][0] == before and sizes[name][-1] == after for name in "ab")
     assert capsys.readouterr().err.count("note: c has returned with other data") >= 3
+
+
+def test_a_site_with_another_directory_is_told_so(tmp_path, monkeypatch):
+    flags, advance, may_advance = write_sites("images", tmp_path), States.advance, threading.Event()
+
+    def crash_or_pause(states, *arguments):
+        if not may_advance.is_set():
+            if threading.current_thread().name == "c":
+                raise Crash
+            may_advance.wait(SECONDS)
+        advance(states, *arguments)
+
+    def run_c():
+        threading.current_thread().name = "c"
+        run_site(flags["c"])
+
+    monkeypatch.setattr(States, "advance", crash_or_pause)
+    others = [begin(run_site, [*flags[name], "--patience=inf"]) for name in "ab"]
+    assert isinstance(begin(run_c).exception(SECONDS), Crash)
+    real_sites.forget_calls(tmp_path / "sites.toml", "c")
+    may_advance.set()
+    with pytest.raises(ValueError, match=r"differ: a is in the run .* original `workdir`"):
+        run_site([*flags["c"], f"--workdir={tmp_path / 'other'}"])
+    assert_one_complete_run(tmp_path, [*others, begin(run_site, flags["c"])])
 
 
 @pytest.mark.parametrize("noticing", ["abc", "c"])

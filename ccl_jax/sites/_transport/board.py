@@ -77,6 +77,16 @@ class Row:
     expelled: dict[str, list[Any]] = dataclasses.field(default_factory=dict)
     failure: list[Any] = dataclasses.field(default_factory=list)
 
+    @property
+    def is_training(self) -> bool:
+        """Whether its call is a run that has begun."""
+        return bool(self.run) and not self.is_summing
+
+    @property
+    def is_summing(self) -> bool:
+        """Whether its call is a sum."""
+        return self.call.startswith("sum ")
+
     def offers_result(self, mark: str) -> bool:
         """Whether the process offers the result of the call with this mark."""
         return self.ended.get(mark) == []

@@ -156,7 +156,9 @@ class Call:
                 self.server.publish()
             else:
                 self._publish_failure(failures.of_refusal(self.name, str(refusal)))
-            for link in self.links.values():  # The neighbours were not away while this site compiled.
+            for (
+                link
+            ) in self.links.values():  # The neighbours were not away while this site compiled.
                 link.outages.reset()
             stack.enter_context(self.node)
             try:
@@ -208,7 +210,8 @@ class Call:
         sentences = [text]
         for neighbor, link in self.links.items():
             if failure := self.board.of_neighbor(link).failure:
-                sentences.append(read_failure(failure).message)
+                if (message := read_failure(failure).message) not in " ".join(sentences):
+                    sentences.append(message)
             elif link.connection is None:
                 sentences.append(diagnosis.explain(self.node, neighbor))
             elif waiting.is_silent(link):
@@ -325,8 +328,7 @@ class Call:
             if not (isinstance(error, ChangedValues) and self.prepares_run):
                 raise Unfit(str(error)) from None
             # A run that has begun verifies the data itself, and its sums may contain noise.
-            rows = self.board.reachable().values()
-            if not any(row.run and not row.call.startswith("sum ") for row in rows):
+            if not any(row.is_training for row in self.board.reachable().values()):
                 self.leave(failures.of_new_data(self.name))
         self.begin(roster)
 
@@ -358,12 +360,20 @@ class Call:
             x for x in self.links.values() if failure.kind is Kind.REFUSAL or x.outages.instance
         ]
         self.begin_wait()
-        while not self.stop() and (
-            names := [x.name for x in links if self.must_tell(x, "failure")]
-        ):
+        while not self.stop():
+            told = self._told_by_others()
+            awaited = [x for x in links if x.connection is not None or x.name not in told]
+            if not (names := [x.name for x in awaited if self.must_tell(x, "failure")]):
+                break
             text = f"{failure.message} Waiting to tell {', '.join(names)}; Ctrl-C ends the wait."
             self.report_wait(text)
             time.sleep(POLL_SECONDS / 5)
+
+    def _told_by_others(self) -> set[str]:
+        """Returns the sites that pass on this site's failure, and those connected to them."""
+        rows, own = self.board.rows, self.board.own
+        passing = [x for x, row in rows.items() if row is not own and row.failure == own.failure]
+        return {rows[x].name for one in passing for x in (one, *rows[one].links) if x in rows}
 
     def must_tell(self, link: Link, field: str) -> bool:
         """Whether to wait until a neighbour has confirmed a field of this site's row."""
@@ -373,7 +383,10 @@ class Call:
 
 def describe_differences(rows: Sequence[Row]) -> str | None:
     """Returns an error message on everything that keeps these processes from working together."""
-    if problem := comparison.describe_sites({row.name: row.settings for row in rows}):
+    # A site that still prepares a run has not chosen all the settings that the others train with.
+    is_behind = any(row.is_summing for row in rows) and any(row.is_training for row in rows)
+    settings = {} if is_behind else {row.name: row.settings for row in rows}
+    if problem := comparison.describe_sites(settings):
         return problem
     calls = {row.name: row.call for row in rows}
     runs = {row.name: f"run {row.run}" for row in rows if row.run}
