@@ -35,7 +35,7 @@ def test_sites_with_different_classes_equal_the_simulation(
     assert command(common | {"workdir": tmp_path / "all"}) == 0
     real_sites.write_site_file(tmp_path, "abc")
     common |= {"devices": None, "figures": None, "sites": tmp_path / "sites.toml", "alone": False}
-    common["trust_peers"] = True
+    common |= {"agents": None, "trust_peers": True}
     own = [
         {"name": x, "data_dir": data / f"{x}.csv", "workdir": tmp_path / x}
         | {"model": f"hub:{tmp_path}/model-{x}"}
