@@ -48,7 +48,7 @@ from ccl_jax.runs.storage import formats, saved_settings, signals, site_task_fil
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.summary import seeds_table
 from ccl_jax.sites import identity
-from ccl_jax.sites.driver import consent
+from ccl_jax.sites.driver import absences, consent
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.rehearsal import Findings
 from ccl_jax.sites.images import description, joint_training, site_images, site_runs
@@ -314,6 +314,7 @@ def _train(
     if "early_stopping" in arguments:
         hosts.tell(f"The validation has selected the model after epoch {summary['epoch']}.")
     _tell_results(run, summary)
+    hosts.tell(absences.describe(summary))
     if "measured_bytes" in summary:
         hosts.tell(_describe_traffic(summary["measured_bytes"]))
     hosts.tell(f"run directory: {run.directory.path}")
