@@ -130,9 +130,11 @@ def test_real_sites_equal_the_loop_although_one_changes_its_size(method, folder,
     def run(site):
         if site == "a":
             with pytest.raises(Crash):
-                train(program, folder, site, on_step=crash_at(6))
+                train(program, folder, site, on_step=crash_at(6), checkpoint_every=6)
         size = {"a": 3, "b": 2}.get(site)
-        return train(program, folder, site, site_batch_size=size, patience=np.inf)
+        return train(
+            program, folder, site, site_batch_size=size, patience=np.inf, checkpoint_every=6
+        )
 
     results = at_all_sites(run)
     for sizes, steps in (([8, 2, 8], (0, 6)), ([3, 2, 8], (6, STEPS))):
