@@ -75,6 +75,17 @@ def crash_once(monkeypatch, owner, attribute, applies):
     monkeypatch.setattr(owner, attribute, replacement)
 
 
+def crash_b_after_others_have_stored(monkeypatch, folder, others):
+    """If b failed at once, its total could be lost on the way, and the sites would add again."""
+
+    def applies(directory, *_):
+        if is_b := directory.path.name == "b":
+            wait_until(lambda: all("Stored" in log_of(folder, name) for name in others))
+        return is_b
+
+    crash_once(monkeypatch, stored_sums, "write", applies)
+
+
 def test_sums_keep_their_precision_and_structure(folder):
     def values_of(k):
         return {
@@ -126,13 +137,11 @@ def test_a_site_that_fails_during_the_sum_must_return_with_its_values(folder, mo
 def test_a_site_that_fails_before_it_stores_the_sum_receives_it(others, folder, monkeypatch):
     # The text of these values needs several frames.
     values = {name: x * np.arange(5000.0) for name, x in VALUES.items()}
-    crash_once(monkeypatch, stored_sums, "write", lambda directory, *_: directory.path.name == "b")
+    crash_b_after_others_have_stored(monkeypatch, folder, "ac")
     patience = 60 if others == "wait" else 0.2
     a, b, c = (begin(total, folder, name, values, patience=patience) for name in NAMES)
     assert isinstance(b.exception(60), Crash)
-    if others == "wait":
-        wait_until(lambda: "Stored" in log_of(folder, "a") and "Stored" in log_of(folder, "c"))
-    else:
+    if others == "are restarted":
         results([a, c])
         assert "did not confirm the sum" in log_of(folder, "a")
         a, c = (begin(total, folder, name, values) for name in "ac")
@@ -146,13 +155,12 @@ def test_a_sum_that_exceeds_the_largest_frame_reaches_a_site_that_only_dials(tmp
     (local,) = real_sites.free_addresses(1)
     random = np.random.default_rng(0)
     values = {name: random.normal(size=(800, 800)) for name in "ab"}
-    crash_once(monkeypatch, stored_sums, "write", lambda directory, *_: directory.path.name == "b")
+    crash_b_after_others_have_stored(monkeypatch, tmp_path, "a")
     with real_sites.Proxy(local) as router:
         real_sites.write_site_file(tmp_path, "ab", [router.address, None], 'topology = "full"')
         call = functools.partial(total, tmp_path, values=values, topology=None, **PLAIN)
         a = begin(call, "a", listen=local)
         assert isinstance(begin(call, "b").exception(60), Crash)
-        wait_until(lambda: "Stored" in log_of(tmp_path, "a"))
         for found in results([begin(call, "b"), a]):
             np.testing.assert_array_equal(found, values["a"] + values["b"])
     assert "Received the sum" in log_of(tmp_path, "b")
