@@ -156,9 +156,8 @@ class Call:
                 self.server.publish()
             else:
                 self._publish_failure(failures.of_refusal(self.name, str(refusal)))
-            for (
-                link
-            ) in self.links.values():  # The neighbours were not away while this site compiled.
+            # The time in which this site has compiled does not count as a neighbour's absence.
+            for link in self.links.values():
                 link.outages.reset()
             stack.enter_context(self.node)
             try:
