@@ -251,30 +251,38 @@ def accuracy_curves(
     """
     scale = 100 if unit == "%" else 1
     axis_key, axis_unit = horizontal_axis(runs.values())
+    panels = {
+        "local": "agents' own models (mean; band: min to max)",
+        "consensus": "consensus model",
+    }
+    keys = f"local_{metric}_min", f"local_{metric}_max", f"consensus_{metric}"
+    if all(len({row.get(key) for key in keys}) == 1 for rows in runs.values() for row in rows):
+        panels = {"consensus": "the model that all agents share"}
     beside = len(runs) > 4  # A legend of more lines would hide the curves.
     figure = new_figure(figsize=(12, max(3.8, 0.18 * len(runs))) if beside else (9, 3.8))
     if beside:
         figure.set_layout_engine("constrained")
     else:  # What has a fixed place is drawn in half the time.
         figure.subplots_adjust(0.09, 0.13, 0.98, 0.84 if title else 0.92, wspace=0.05)
-    local, consensus = figure.subplots(1, 2, sharex=True, sharey=True)
+    (every,) = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)
+    first, consensus = every[0], every[-1]
     for index, (name, rows) in enumerate(runs.items()):
         rows = [row for row in rows if row.get(f"local_{metric}_mean") is not None]
         label = text(name) + ("" if rows else " (no evaluation)")
-        for axes, key in ((local, f"local_{metric}"), (consensus, f"consensus_{metric}")):
-            mean = f"{key}_mean" if axes is local else key
+        for axes, whose in zip(every, panels, strict=True):
+            key = f"{whose}_{metric}"
+            mean = f"{key}_mean" if whose == "local" else key
             known = [row for row in rows if mean in row]  # A real site has one consensus model.
             shown = lambda key, known=known: scale * np.array([row[key] for row in known], float)
             ends = f"{key}_min", f"{key}_max"
             band = (shown(ends[0]), shown(ends[1])) if known and ends[0] in known[0] else None
             positions = [row[axis_key] for row in known]
             curve(axes, positions, shown(mean), index, band, len(runs), label)
-    local.set_title("agents' own models (mean; band: min to max)")
-    consensus.set_title("consensus model")
-    local.set_ylabel(text(f"test {metric} ({unit})" if unit else f"test {metric}"))
+    first.set_ylabel(text(f"test {metric} ({unit})" if unit else f"test {metric}"))
     if metric == "accuracy":
-        local.set_ylim(top=min(1.01 * scale, local.get_ylim()[1]))
-    for axes in (local, consensus):
+        first.set_ylim(top=min(1.01 * scale, first.get_ylim()[1]))
+    for axes, heading in zip(every, panels.values(), strict=True):
+        axes.set_title(heading)
         axes.set_xlabel(axis_unit)
         axes.locator_params(axis="x", integer=axis_key != "modelled_seconds", min_n_ticks=1)
         axes.grid()
@@ -304,20 +312,25 @@ def class_bubbles(
     path: str | os.PathLike,
     title: str = "",
     class_names: Sequence[str] | None = None,
+    agent_names: Sequence[str] = (),
 ) -> None:
     """Draws which agent has which classes: the area of a bubble is the number of samples.
 
-    `counts` are `[agents, classes]` integers. Classes have their numbers where no names are given.
+    `counts` are `[agents, classes]` integers. Classes and agents without names have their numbers.
     """
     agents, classes = counts.shape
     names = [text(name) for name in class_names or range(classes)]
     beside = 0.08 * max(0, max(map(len, names)) - 10)
     width = min(16.0, 2.5 + 0.35 * agents + beside)
-    height = min(16.0, 1.4 + 0.32 * classes)
+    below = [text(name, 24) for name in agent_names] if agents <= 40 else []
+    height = min(16.0, 1.4 + 0.32 * classes + 0.06 * max(map(len, below), default=0))
     figure = new_figure(figsize=(width, height), layout="constrained")
     axes = figure.subplots()
     bubbles(axes, counts)
     axes.set_xticks(range(agents) if agents <= 40 else range(0, agents, agents // 20))
+    if below:
+        axes.set_xticklabels(below, rotation=45, ha="right")
+        axes.set_xlabel("")
     if classes <= 40:
         axes.set_yticks(range(classes), names)
     axes.grid()

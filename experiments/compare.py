@@ -31,6 +31,7 @@ from typing import Any, NamedTuple
 from absl import flags
 
 from ccl_jax import plots
+from ccl_jax._core import csv_rows
 from ccl_jax._core.names import shortest_ends
 from ccl_jax._core.settings import OUTPUT
 from ccl_jax.runs import summary
@@ -40,7 +41,7 @@ from ccl_jax.runs.storage import saved_settings, site_task_file, task_file
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.runs.summary import Column
 from ccl_jax.training.metrics import ACCURACY, LOSS, Metric
-from experiments._support import commands, csv_files
+from experiments._support import commands
 from experiments._support.commands import FlagValues
 
 # Settings that say where a run's files are and what it shows, and not what it computes or how fast.
@@ -345,7 +346,7 @@ def write_csv(runs: Sequence[Compared], path: Path) -> None:
         known = [run.name, run.status, *(_text(run.settings.get(name)) for name in settings)]
         rows += [[*known, *(_text(row.get(name)) for name in metrics)] for row in run.rows]
     with commands.new_text(path) as file:
-        csv_files.write_rows(file, rows)
+        csv_rows.write(file, rows)
 
 
 def draw(runs: Sequence[Compared], path: Path) -> str:

@@ -20,12 +20,12 @@ import numpy as np
 from absl import flags
 
 from ccl_jax import plots
-from ccl_jax._core import launcher
+from ccl_jax._core import csv_rows, launcher
 from ccl_jax.data import images
 from ccl_jax.data.dataset import PATIENT
 from ccl_jax.data.sets import folders
 from ccl_jax.runs.summary import text_table
-from experiments._support import commands, contact_sheet, csv_files
+from experiments._support import commands, contact_sheet
 
 Classes = Mapping[tuple[str, str], Sequence[folders.Row]]
 """The images by site and class."""
@@ -111,7 +111,7 @@ def _show(values: flags.FlagValues) -> None:
     manifest = read(root, layout)
     with commands.new_text(output) as file:
         file.write("\ufeff")  # Excel needs the byte-order mark to recognise UTF-8.
-        csv_files.write_rows(file, folders.as_rows(manifest))
+        csv_rows.write(file, folders.as_rows(manifest))
     if values.template:
         _describe_template(manifest, output)
     else:

@@ -15,7 +15,7 @@ directory of a site report, the command uses the final models: --agent=SITE sele
 
 For a run of a task, the first command prints the task's metrics. The third applies its model to the
 rows of a table, or to arrays in an npz file, and writes a CSV or npz file. The tasks "tabular" and
-"text" also score a table that has labels.
+"text" also score a table that has labels, and "tabular" writes an HTML report on it.
 """
 
 import sys
@@ -28,7 +28,7 @@ import numpy as np
 from absl import flags
 
 from ccl_jax import plots
-from ccl_jax._core import tables
+from ccl_jax._core import csv_rows, tables
 from ccl_jax.models import finetuning
 from ccl_jax.runs import api
 from ccl_jax.runs.adapters.images import ImageProblem, in_memory, stored_data
@@ -40,7 +40,7 @@ from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.summary import describe_test_images, text_table
 from ccl_jax.sites.images import description as site_description
 from experiments import shown, trained
-from experiments._support import commands, csv_files, site_models, task_models
+from experiments._support import commands, site_models, task_models
 from experiments.shown import Shown
 
 MISTAKES = 12
@@ -168,7 +168,7 @@ def write_csv(file: TextIO, run: LoadedRun, images: Shown, found: Predictions) -
         true = [names[images.labels[k]]] if known else []
         said = (names[found.classes[k]], f"{found.probabilities[k]:.6f}")
         rows.append([images.names[k], *said, *true])
-    csv_files.write_rows(file, rows)
+    csv_rows.write(file, rows)
 
 
 def draw(

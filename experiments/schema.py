@@ -30,7 +30,8 @@ def _write(values: flags.FlagValues) -> None:
     classes = declared_classes.parse(values.class_names) if values.class_names else ()
     columns = values.label_column, values.site_column, values.group_column
     parts = [files.read(file, [values.label_column]) for file in files.find(path)]
-    text, doubts = draft.write(path, parts, draft.Choices(*columns, classes, values.regression))
+    given = draft.Choices(*columns, classes, values.regression, values.time_column)
+    text, doubts = draft.write(path, parts, given)
     with commands.new_text(output) as file:
         file.write(text)
     print(text)
@@ -44,6 +45,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     values = commands.FlagValues().define_texts(
         data_dir="CSV, Excel or Parquet file, or a folder with a file or subfolder for each site",
         label_column="column to predict",
+        time_column="column with the time to the event in --label_column, or to the end of observation",
         output="TOML file to create; default: schema.toml",
         site_column="column that names each row's site",
         group_column="column that identifies the patients, or none; default: guess",

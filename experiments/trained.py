@@ -14,7 +14,10 @@ CONSENSUS, ALL, PERSONAL = "consensus", "all", "personal:"
 def define(whose: str) -> FlagValues:
     """The flags that both have; `whose` says what `--agent` may be."""
     values = FlagValues().define_texts(
-        run="run directory", model="FILE.py:NAME, if the run was trained with a model from a file"
+        run="run directory",
+        model="FILE.py:NAME, if the run was trained with a model from a file",
+        times="for a time to an event: comma-separated times at which to give the risk; default: the "
+        "run's own",
     )
     text = "checkpoint to load: last, best (highest consensus accuracy) or a step number"
     flags.DEFINE_string("checkpoint", "last", text, flag_values=values)
@@ -32,7 +35,14 @@ def load(values: FlagValues) -> LoadedRun:
             "in Python with ccl_jax.train(ccl_jax.Config(**settings).replace(workdir=None, "
             "resume=False)), where `settings` is the content of its config.json."
         )
-    return load_run(values.run, values.checkpoint, model=values.model)
+    run = load_run(values.run, values.checkpoint, model=values.model)
+    if values.times is None:
+        return run
+    try:
+        times = [float(text) for text in values.times.split(",")]
+    except ValueError:
+        raise ValueError(f"--times is {values.times!r}. Pass numbers, such as 365,1826.") from None
+    return run.at_times(times)
 
 
 def agent(values: FlagValues, run: LoadedRun) -> int | None:

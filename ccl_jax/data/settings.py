@@ -156,6 +156,11 @@ class DataSettings:
         "with --task=tabular, whether --label_column has numbers to predict instead of classes; "
         "default: true for fractions, or for more than ten different whole numbers",
     )
+    time_column: str | None = setting(
+        None,
+        "with --task=tabular, the column with the time to an event or to the end of observation; "
+        "--label_column then tells whether the event occurred",
+    )
     schema: str | None = setting(
         None,
         "with --task=tabular, a TOML file that declares the columns, which real sites and "

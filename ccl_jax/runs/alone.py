@@ -14,7 +14,7 @@ from ccl_jax._core.settings import DEVICES, NETWORK, OUTPUT
 from ccl_jax.data.examples import Examples
 from ccl_jax.devices import parallel
 from ccl_jax.runs import api, fitting, preparation
-from ccl_jax.runs.adapters.tasks import TaskProblem
+from ccl_jax.runs.adapters.tasks import TaskProblem, reading
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import building
@@ -22,6 +22,7 @@ from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.storage import signals, unsaved
 from ccl_jax.runs.trackers import Trackers
 from ccl_jax.training import TrainState
+from ccl_jax.training.evaluator import Evaluator
 from ccl_jax.training.scorer import Variables
 
 # Further settings that concern other sites, or the examples that the joint run has already selected.
@@ -31,6 +32,7 @@ _OF_JOINT_RUN = (
     *("validation", "train_samples", "test_samples", "personalize"),
     *vars(privacy.PrivacySettings()),
 )
+_ONE_AGENT: dict[str, Any] = {"agents": 1, "partition": "iid", "quiet": True}
 
 
 class Stopping(NamedTuple):
@@ -40,10 +42,22 @@ class Stopping(NamedTuple):
     epochs: int
 
 
+class Trained(NamedTuple):
+    """The model of one site.
+
+    Attributes:
+      variables: Its trained variables.
+      evaluator: That of the joint run's test examples, if the model differs from the joint one.
+    """
+
+    variables: Variables
+    evaluator: Evaluator | None
+
+
 def train(
     config: Config, dataset: tasks.TaskDataset, folder: Path, stopping: Stopping | None = None
-) -> Variables:
-    """Returns the trained variables of a site that trains without messages and without noise.
+) -> Trained:
+    """Trains without messages and without noise. For a table, the site also has its own preprocessing.
 
     Args:
       config: The settings of the joint run.
@@ -51,7 +65,11 @@ def train(
       folder: Holds the checkpoints until the training ends, so that an interrupted call continues.
       stopping: The early stopping, if the joint run has one.
     """
-    held_out = dataclasses.replace(stopping.examples if stopping else dataset.test, clients=None)
+    has_own_model = dataset.is_table and not config.init_from
+    if has_own_model:
+        config, dataset, stopping = _with_own_preprocessing(config, dataset, stopping)
+    test = dataset.test
+    held_out = dataclasses.replace(stopping.examples if stopping else test, clients=None)
     dataset = dataclasses.replace(dataset.for_rows(dataset.train.size), test=held_out)
     own = _settings(config, dataset).replace(eval_every=1 if stopping else config.epochs)
     directory = unsaved.NoDirectory()
@@ -74,7 +92,25 @@ def train(
         trained = fitting.train(fitter, saved, trackers, stop)
     shutil.rmtree(folder, ignore_errors=True)
     stacked = fitter.best if isinstance(fitter, _StoppingFitter) else trained.models
-    return jax.tree.map(lambda x: x[0], stacked)
+    evaluator = run.evaluation.evaluator.on_others(test) if has_own_model else None
+    return Trained(jax.tree.map(lambda x: x[0], stacked), evaluator)
+
+
+def _with_own_preprocessing(
+    config: Config, dataset: tasks.TaskDataset, stopping: Stopping | None
+) -> tuple[Config, tasks.TaskDataset, Stopping | None]:
+    from ccl_jax.tasks.tabular import single_site  # Arrow starts threads when it is imported.
+
+    joint, usual = dataset.task.model.preprocessing, dataset.task.length
+    own = single_site.fit(joint, dataset.train)
+    train, test = (single_site.encoded(x, joint, own) for x in (dataset.train, dataset.test))
+    dataset = dataclasses.replace(
+        dataset, train=train, test=test, preprocessing=own.to_json(), is_public=False
+    )
+    if stopping:
+        stopping = stopping._replace(examples=single_site.encoded(stopping.examples, joint, own))
+    is_usual = usual is not None and config.epochs == usual.epochs
+    return reading.with_choices(config, dataset, () if is_usual else ["epochs"]), dataset, stopping
 
 
 def _settings(config: Config, dataset: tasks.TaskDataset) -> Config:
@@ -87,7 +123,10 @@ def _settings(config: Config, dataset: tasks.TaskDataset) -> Config:
         del defaults[name]
     if dataset.task.length is not None:  # The task chooses a size for this site's examples.
         defaults["batch_size"] = 0
-    return config.replace(**defaults | {"agents": 1, "partition": "iid", "quiet": True})
+    if dataset.is_table and dataset.task.model.preprocessing.weights:
+        # After a private run, the settings of its gradient steps would be refused for an exact fit.
+        return Config(task=config.task, model=config.model, epochs=1, **_ONE_AGENT)
+    return config.replace(**defaults | _ONE_AGENT)
 
 
 class _Plateau(Exception):

@@ -210,6 +210,10 @@ class Config(
     def _check_task(self) -> None:
         task = tasks.REGISTRY.get(self.task or "")  # An unknown task gets its own message later.
         taken = tasks.SETTINGS if task is None else tasks.optional_parameters(task.read)
+        if self.task == tabular.NAME:
+            self._check_table_model()
+        elif self.time_column is not None:
+            raise ValueError("--time_column requires --task=tabular. Remove it.")
         for name in ("regression", "schema"):
             if getattr(self, name) is not None and (self.task is None or name not in taken):
                 raise ValueError(f"--{name} requires --task=tabular. Remove it.")
@@ -230,8 +234,9 @@ class Config(
             raise ValueError(
                 "A private run must not take its classes from the data. List them in --class_names."
             )
-        if self.regression and self.class_weights:
-            raise ValueError("A regression has no classes to weight. Remove --class_weights.")
+        if (self.regression or self.time_column) and self.class_weights:
+            kind = "A regression" if self.regression else "A time to an event"
+            raise ValueError(f"{kind} has no classes to weight. Remove --class_weights.")
         if self.dp_epsilon is not None and self.task == tabular.NAME and self.schema is None:
             raise ValueError(
                 "--dp_epsilon needs public bounds and categories for a table, because those of its rows "
@@ -243,6 +248,22 @@ class Config(
                 raise ValueError(
                     f"--{name} applies only to image datasets, but the task {self.task} has its own "
                     f"examples and model. Remove --{name}."
+                )
+
+    def _check_table_model(self) -> None:
+        if self.model not in (TASK, tabular.LINEAR):
+            raise ValueError(
+                f"The task {tabular.NAME} has no --model={self.model}. Pass --model={tabular.LINEAR}, "
+                "or omit the flag for the default model."
+            )
+        if not self.is_fitted_exactly:
+            return
+        usual = tasks.get(tabular.NAME).method
+        for name in _NEED_GRADIENT_STEPS:
+            if getattr(self, name) != usual.get(name, getattr(Config, name)):
+                raise ValueError(
+                    f"--model={tabular.LINEAR} is fitted exactly, by Newton's method on all training "
+                    f"rows, so --{name} does not apply. Remove one of the two flags."
                 )
 
     def replace(self, **changes: Any) -> "Config":
@@ -265,7 +286,16 @@ class Config(
         """The metrics of the run. The first one decides, for example which checkpoint is the best."""
         if self.task is None:
             return ACCURACY, LOSS
-        return tasks.get(self.task).for_labels(self.regression, self.label_column).metrics
+        return self.task_for_labels().metrics
+
+    def task_for_labels(self) -> tasks.Task:
+        """The task, with the metrics and the kind of loss that are known before data are read.
+
+        :meta private:
+        """
+        return tasks.get(self.data_name).for_labels(
+            self.regression, self.label_column, self.time_column
+        )
 
     def split_rules(self) -> splits.Rules:
         """The settings that select the examples of the run.
@@ -301,6 +331,14 @@ class Config(
         return self.dataset in (*OWN, IN_MEMORY) or self.dataset.startswith("hub:")
 
     @property
+    def is_fitted_exactly(self) -> bool:
+        """Whether Newton's method fits the model before the first step.
+
+        :meta private:
+        """
+        return (self.task, self.model, self.dp_epsilon) == (tabular.NAME, tabular.LINEAR, None)
+
+    @property
     def source(self) -> str:
         """The name of the task, or else that of the dataset.
 
@@ -320,6 +358,8 @@ class Config(
     @property
     def label(self) -> str:
         """What tables and figures call this method."""
+        if self.is_fitted_exactly:
+            return self.method_name or "linear model"
         ccl = ["CCL"] if self.lambda_m or self.lambda_d else []
         others = [name for name, weight in self.feature_losses() if weight]
         names = ccl + others
@@ -346,6 +386,13 @@ _NEED_IMAGES = (
     *("image_size", "augment", "feature_shift", "domain", "label_noise", "renumber_labels"),
     *("labels", "label_column", "group_column", "site_column", "class_names", "skip"),
     *("verify_checksums", "train", "norm", "dtype", "dp_centring"),
+)
+
+# The settings with which a model that is fitted before the first step would give a misleading result.
+_NEED_GRADIENT_STEPS = (
+    *("algorithm", "lambda_m", "lambda_d", "feature_loss", "hparam", "lr", "weight_decay"),
+    *("class_weights", "label_smoothing", "logit_adjustment", "compression", "message_noise"),
+    *("validation", "train_samples", "init_from", "personalize"),
 )
 
 

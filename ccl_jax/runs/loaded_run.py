@@ -2,6 +2,7 @@
 
 import abc
 import dataclasses
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -55,6 +56,13 @@ class Predictor(abc.ABC):
     def logits_of_all_agents(self, run: "LoadedRun", inputs: Any, progress: bool) -> Any:
         """See `LoadedRun.logits_of_all_agents`."""
         self._refuse_logits(run)
+
+    def at_times(self, times: Sequence[float]) -> "Predictor":
+        """See `LoadedRun.at_times`."""
+        raise ValueError(
+            "The run does not predict a time to an event, so it has no risks at given times. Remove "
+            "--times, or train on a table with --time_column."
+        )
 
     def join(self, params: PyTree, model_state: PyTree) -> dict[str, PyTree]:
         """Returns the collections of a Linen module, or else the entries "params" and "model_state"."""
@@ -209,12 +217,24 @@ class LoadedRun:
           For images and arrays, the probabilities of the classes, `[n, classes]` float32. For a task,
           the outputs of its model. For a table, the tasks "tabular" and "text" return the probabilities
           `[n, classes]` of `label.classes`, or `[n]` predicted numbers or losses of a language model.
+          For a time to an event, they are the risks `[n, times]` at `table.survival.times`.
 
         Raises:
           ValueError: If the inputs have another shape or scale, if a value is missing, or if the agent
             does not exist.
         """
         return self.predictor.predict(self, images, agent, check_scale)
+
+    def at_times(self, times: Sequence[float]) -> "LoadedRun":
+        """Returns the run whose `predict` gives the risks of an event by other times.
+
+        Args:
+          times: The times, in the unit of the run's `time_column`.
+
+        Raises:
+          ValueError: If the run has no time column, or a time is beyond its follow-up.
+        """
+        return dataclasses.replace(self, predictor=self.predictor.at_times(times))
 
     def logits(self, images: jax.typing.ArrayLike, agent: int | None = None) -> jax.Array:
         """As `predict` on images, before the softmax: `[n, classes]` float32."""

@@ -59,8 +59,15 @@ def write_data(run: Run) -> None:
     title = f"{config.data_name}, {describe_partition(config)}"
     if run.data.sites is not None:
         title = f"{config.data_name}, images of each site"
-    of_split = tuple(map(tuple, run.class_counts.tolist())), title, class_names
+    of_split = tuple(map(tuple, run.class_counts.tolist())), title, class_names, _agent_names(run)
     draw(run, "partition.png", lambda: functools.partial(_draw_split, *of_split))
+
+
+def _agent_names(run: Run) -> tuple[str, ...]:
+    """Returns the name of each agent's client; none unless every agent has exactly one."""
+    agent_of = run.data.report.get("agent_by_client", {})
+    is_one_each = sorted(agent_of.values()) == list(range(run.config.agents))
+    return tuple(sorted(agent_of, key=agent_of.get)) if is_one_each else ()
 
 
 def describe_partition(config: Config) -> str:
@@ -78,11 +85,11 @@ def _draw_split(*of_split: Any, path: Path) -> None:
 
 @functools.lru_cache(maxsize=1)
 def _picture_of_split(
-    counts: tuple[tuple[int, ...], ...], title: str, class_names: tuple[str, ...]
+    counts: tuple[tuple[int, ...], ...], title: str, *names: tuple[str, ...]
 ) -> bytes:
     """A PNG of who holds which classes; methods that are compared have the same."""
     picture: Any = io.BytesIO()
-    plots.class_bubbles(np.array(counts), picture, title, class_names)
+    plots.class_bubbles(np.array(counts), picture, title, *names)
     return picture.getvalue()
 
 

@@ -3,13 +3,14 @@
 import itertools
 import math
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.reporting import statistics
+from ccl_jax.tasks import tabular
 from ccl_jax.training import jackknife
 from ccl_jax.training.metrics import ACCURACY, Metric, of_summary
 
@@ -85,12 +86,22 @@ def number_format(metric: Metric) -> str:
     return ".2f" if metric.unit == "%" else "#.4g"
 
 
+def has_one_model(summary: Mapping[str, Any], metric: Metric) -> bool:
+    """Whether all agents of a run on a table have the scores of the consensus model."""
+    keys = f"local_{metric.name}_min", f"local_{metric.name}_max", f"consensus_{metric.name}"
+    return summary.get("task") == tabular.NAME and len({summary.get(key) for key in keys}) == 1
+
+
 def _metric_columns(summaries: Sequence[Mapping[str, Any]], metric: Metric | None) -> list[Column]:
     """Returns the columns of a metric; by default, of the one that decides in these runs."""
     metric = metric or (of_summary(summaries[0])[0] if summaries else ACCURACY)
     keys = {x.title: x.metric.replace("accuracy", metric.name) for x in ACCURACIES}
     if any(f"own_{metric.name}_mean" in each and "diverged" not in each for each in summaries):
         keys |= {f"own {x}": f"own_{metric.name}_{x}" for x in ("mean", "worst", "pooled")}
+    if summaries and all(has_one_model(each, metric) for each in summaries):
+        keys = {"all rows": keys["consensus"]} | {
+            f"site {x}": keys[f"own {x}"] for x in ("mean", "worst") if f"own {x}" in keys
+        }
     shown = (metric.scale, number_format(metric), "%" if metric.unit == "%" else "")
     columns = [Column(title, key, *shown) for title, key in keys.items()]
     # In a user's own images, classes are often rare.
@@ -98,9 +109,12 @@ def _metric_columns(summaries: Sequence[Mapping[str, Any]], metric: Metric | Non
     return [*columns, BALANCED] if own_data else columns
 
 
-def results_table(summaries: list[dict[str, Any]], metric: Metric | None = None) -> str:
+def results_table(
+    summaries: list[dict[str, Any]], metric: Metric | None = None, omitted: Collection[str] = ()
+) -> str:
     """A table of summaries for a terminal; accuracies in percent, traffic in megabytes an agent."""
     columns = (*_metric_columns(summaries, metric), DISAGREEMENT, *_cost_columns(summaries))
+    columns = tuple(column for column in columns if column.title not in omitted)
     rows = [[s["label"], *(c.cell([s.get(c.metric)]) for c in columns)] for s in summaries]
     return text_table(["method", *(column.title for column in columns)], rows)
 

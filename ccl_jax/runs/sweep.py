@@ -18,6 +18,7 @@ from ccl_jax._core.settings import as_given
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
 from ccl_jax.runs import adapters, api, pool, trainer
+from ccl_jax.runs.adapters.tasks import table_report
 from ccl_jax.runs.checkpoints import Stopped, check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import (
@@ -33,8 +34,11 @@ from ccl_jax.runs.storage import permissions, signals
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.storage.saved_settings import SWEEP_FILE
 from ccl_jax.runs.summary import (
+    MEGABYTES,
+    ROUNDS,
     accuracy_legend,
     differences_table,
+    has_one_model,
     results_table,
     seeds_table,
 )
@@ -241,10 +245,22 @@ def main(
             run = api.prepare(config, dataset)
             with _interruptible(run.directory, [config.replace(workdir=str(run.directory.path))]):
                 summary = trainer.execute(run)
-        hosts.tell(results_table([summary]))
-        hosts.tell(accuracy_legend(run.config))
+        _tell_result(run.config, run.directory, summary)
         tell_personal([summary])
         tell_next(config, run.directory)
+
+
+def _tell_result(config: Config, directory: RunDirectory, summary: dict[str, Any]) -> None:
+    """The report on a table has the scores of the consensus model, which are not repeated."""
+    reported = table_report.describe_scores(directory)
+    if reported:
+        hosts.tell(reported)
+    if not (reported and has_one_model(summary, config.metrics()[0])):
+        hosts.tell(results_table([summary], omitted=["consensus"] if reported else []))
+        hosts.tell(accuracy_legend(config))
+    elif not config.is_fitted_exactly:
+        megabytes, rounds = (x.cell([summary.get(x.metric)]) for x in (MEGABYTES, ROUNDS))
+        hosts.tell(f"With {config.label}, each agent has sent {megabytes} MB in {rounds} rounds.")
 
 
 def compare(

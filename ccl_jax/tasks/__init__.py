@@ -19,9 +19,9 @@ from ccl_jax.tasks import _columns as columns
 from ccl_jax.tasks import _profile as profile
 from ccl_jax.tasks._dataset import TaskDataset
 from ccl_jax.tasks._definition import (
+    BUILT_IN_SETTINGS,
     REGISTRY,
     SETTINGS,
-    TEXT_SETTINGS,
     ProvisionalEpochs,
     optional_parameters,
 )

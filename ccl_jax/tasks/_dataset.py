@@ -48,6 +48,7 @@ class TaskDataset:
       is_one_site: Whether these are the examples of one real site.
       preprocessing: The JSON value for `Task.for_data`; None if the task declares no preprocessing.
       regression: See `PreparedData`; None for other tasks.
+      time_column: See `PreparedData`.
       draft: See `PreparedData`.
       is_public: See `PreparedData`.
       group: See `PreparedData`.
@@ -69,6 +70,7 @@ class TaskDataset:
     is_one_site: bool = False
     preprocessing: Mapping[str, Any] | None = None
     regression: bool | None = None
+    time_column: str | None = None
     draft: str | None = None
     is_public: bool = False
     group: str | None = None
@@ -84,6 +86,11 @@ class TaskDataset:
     def is_table(self) -> bool:
         """Whether these are examples of the task "tabular"."""
         return self.regression is not None
+
+    @property
+    def label_settings(self) -> dict[str, Any]:
+        """The settings that a table's labels determine, and that select its metrics."""
+        return {"regression": self.regression, "time_column": self.time_column}
 
     @property
     def columns(self) -> dict[str, list[str]]:

@@ -97,7 +97,7 @@ class PreparedData(TaskData):
 
     Attributes:
       preprocessing: The JSON value that `Task.for_data` needs. A run stores it in task.json.
-      regression: The value of the setting of this name that suits the labels.
+      regression: The value of the setting of this name that suits the labels, and so is `time_column`.
       notes: Remarks for the user.
       draft: The schema that the task has drafted, in TOML. A run stores it.
       is_public: Whether the preprocessing is public, because it depends on no example.
@@ -107,6 +107,7 @@ class PreparedData(TaskData):
 
     preprocessing: Mapping[str, Any]
     regression: bool | None = None
+    time_column: str | None = None
     notes: tuple[str, ...]
     draft: str | None = None
     is_public: bool = False
@@ -130,7 +131,10 @@ ReadFn = Callable[..., TaskData]
 SETTINGS = ("label_column", "site_column", "group_column", "class_names", "regression", "schema")
 """The settings of a run that the function of a task receives if it has parameters of these names."""
 
-TEXT_SETTINGS = ("model", "train", "text_column", "prompt_column", "max_length", "dp_epsilon")
+BUILT_IN_SETTINGS = (
+    *("model", "train", "dp_epsilon"),
+    *("time_column", "text_column", "prompt_column", "max_length"),
+)
 """Only built-in tasks receive these. A user's function may use such names for other purposes."""
 
 
@@ -177,7 +181,9 @@ class Task:
     method: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     length: Length | None = None
 
-    def for_labels(self, regression: bool | None, label_column: str | None) -> "Task":
+    def for_labels(
+        self, regression: bool | None, label_column: str | None, time_column: str | None
+    ) -> "Task":
         """Returns the task with the metrics that it has for these settings, before data are read.
 
         :meta private:
@@ -386,7 +392,7 @@ def optional_parameters(read: ReadFn) -> list[str]:
     except (TypeError, ValueError):
         return []
     names: tuple[str, ...] = ("sum_over_sites", "mean_over_sites", "site", "place", *SETTINGS)
-    names += TEXT_SETTINGS if "place" in parameters else ()
+    names += BUILT_IN_SETTINGS if "place" in parameters else ()
     return [name for name in names if name in parameters]
 
 

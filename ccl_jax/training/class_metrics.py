@@ -133,7 +133,7 @@ def exact_auc(logits: np.ndarray, labels: np.ndarray, weights: np.ndarray) -> fl
     if logits.shape[1] == 2:  # Both classes have the same AUC.
         scores, classes = (logits[:, 1] - logits[:, 0])[None], classes[1:]
     else:
-        scores = _log_odds(logits).T[classes.astype(int)]
+        scores = log_odds(logits).T[classes.astype(int)]
     return float(_binary_aucs(scores, labels == classes[:, None], weights).mean())
 
 
@@ -176,7 +176,7 @@ def _are_valid(predictions: np.ndarray, labels: np.ndarray, classes: int) -> boo
     return bool((predictions >= 0).all() and is_class.all())
 
 
-def _log_odds(logits: np.ndarray) -> np.ndarray:
+def log_odds(logits: np.ndarray) -> np.ndarray:
     """Returns each class's log-odds. Unlike probabilities, they keep confident predictions apart."""
     padded = np.pad(logits, [(0, 0), (1, 1)], constant_values=-np.inf)
     before = np.logaddexp.accumulate(padded, axis=1)[:, :-2]
@@ -186,7 +186,7 @@ def _log_odds(logits: np.ndarray) -> np.ndarray:
 
 def _bins(logits: np.ndarray, count: int) -> np.ndarray:
     # The bins are narrowest at the log-odds of a uniform prediction.
-    centred = _log_odds(logits) + math.log(max(1, logits.shape[1] - 1))
+    centred = log_odds(logits) + math.log(max(1, logits.shape[1] - 1))
     position = 0.5 + np.arctan(centred / 2) / np.pi
     return np.minimum((position * count).astype(int), count - 1)
 

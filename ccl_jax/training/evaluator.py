@@ -142,9 +142,12 @@ class Evaluator:
 
     def on(self, positions: np.ndarray, batch_size: int | None = None) -> "Evaluator":
         """Returns the evaluator of some examples on one device, with a further limit on its batches."""
+        return self.on_others(self.examples.select(positions), batch_size)
+
+    def on_others(self, examples: Examples, batch_size: int | None = None) -> "Evaluator":
+        """Like `on`, for any examples."""
         task, shapes, frozen, metrics, usual = self._arguments
-        size = min(usual, batch_size or usual)
-        return Evaluator(task, shapes, frozen, self.examples.select(positions), metrics, size)
+        return Evaluator(task, shapes, frozen, examples, metrics, min(usual, batch_size or usual))
 
     def _arrange(self, cells: np.ndarray | None, lengths: Lengths) -> list[Pages]:
         """Returns batches within the cells. Examples in a cell below 0 are omitted."""

@@ -59,7 +59,8 @@ class TrainingSettings:
 
     model: str = of_training(
         "digits-cnn",
-        f"model: {listed(models.MODELS)}; pretrained hub:NAME; or FILE.py:NAME",
+        f"model: {listed(models.MODELS)}; pretrained hub:NAME; or FILE.py:NAME. With "
+        "--task=tabular: linear, which reports odds or hazard ratios",
     )
     train: str = of_training("all", f"trainable part of a pretrained model: {finetuning.TRAINED}")
     init_from: str | None = of_training(

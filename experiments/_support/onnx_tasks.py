@@ -62,6 +62,8 @@ def write(path: Path, run: LoadedRun, variables: dict[str, Any]) -> None:
     about = {"ccl_jax": ccl_jax.__version__}
     if run.table is not None:
         about["classes"] = json.dumps(run.table.label.classes)
+    if run.table is not None and run.table.survival is not None:
+        about["times"] = json.dumps(run.table.survival.times)
     helper.set_model_props(proto, about)
     path.write_bytes(proto.SerializeToString())
     onnx_export.verify(path, feeds, jax.device_get(expected))
@@ -89,7 +91,9 @@ def _codes_for_missing(table: Preprocessing) -> np.ndarray:
 
 
 def _outputs(run: LoadedRun, outputs: Any, rows: int) -> dict[str, jax.Array]:
-    if run.table is not None and not run.table.label.classes:
+    if run.table is not None and run.table.survival is not None:
+        return {"risks": run.table.survival.risks(outputs[1])}
+    if run.table is not None and run.table.is_regression:
         return {"prediction": outputs[1]}
     named = task_models.named_outputs(run, outputs, rows)
     return {name: x for name, x in named.items() if name != "class" or run.task.loss_fn}

@@ -7,6 +7,7 @@ from typing import Any
 
 from ccl_jax.devices import hosts
 from ccl_jax.runs import summary, sweep
+from ccl_jax.runs.adapters.tasks import table_report
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.reporting.comparison import Comparison
@@ -49,15 +50,21 @@ def train(
     """Trains at a real site, with further `arguments` of `train_at_site`."""
     scores = site_tasks.train(config, given, connection, arguments, _code(config))
     directory = Path(config.workdir or "")
-    config = config.replace(
-        regression=site_task_file.read(RunDirectory(directory)).settings.get("regression")
-    )
+    stored = site_task_file.read(RunDirectory(directory)).settings
+    config = config.replace(**{name: stored.get(name) for name in ("regression", "time_column")})
     if "early_stopping" in arguments:
         config = config.replace(validation=0.0)
         hosts.tell(f"The validation has selected the model after epoch {scores['epoch']}.")
-    hosts.tell(_table(config, arguments["name"], scores))
+    reported = table_report.describe_scores(RunDirectory(directory))
+    has_one_model = "personal_loss" not in scores and math.isclose(
+        scores["own_loss"], scores["consensus_loss"], rel_tol=1e-5
+    )
+    if reported:
+        hosts.tell(reported)
+    if not (reported and has_one_model):
+        hosts.tell(_table(config, arguments["name"], scores, has_consensus=not reported))
     if "comparison" in scores:
-        hosts.tell(_comparison_table(config, scores))
+        hosts.tell(_comparison_table(config, scores, has_together=not reported))
     hosts.tell(f"run directory: {directory}")
     hosts.tell(console.what_next_with_model(directory, config))
 
@@ -66,8 +73,8 @@ def _code(config: Config) -> Collection[str]:
     return user_code.checksums(f"task {config.task}").values()
 
 
-def _table(config: Config, site: str, scores: Row) -> str:
-    models = [x for x in ("own", "consensus", "personal") if f"{x}_loss" in scores]
+def _table(config: Config, site: str, scores: Row, has_consensus: bool) -> str:
+    models = ["own", *["consensus"] * has_consensus, *["personal"] * ("personal_loss" in scores)]
     rows = [
         [
             metric.heading,
@@ -86,9 +93,9 @@ def _table(config: Config, site: str, scores: Row) -> str:
     )
 
 
-def _comparison_table(config: Config, scores: Row) -> str:
+def _comparison_table(config: Config, scores: Row, has_together: bool) -> str:
     comparisons = []
-    for metric in config.metrics():
+    for metric in (x for x in config.metrics() if x.name in scores["comparison"]):
         entry = scores["comparison"][metric.name]
         values = (math.nan if entry[x] is None else entry[x] for x in site_tasks.COMPARED)
         alone, together, mean, low, high = values
@@ -96,7 +103,11 @@ def _comparison_table(config: Config, scores: Row) -> str:
             Comparison(alone, together, Difference(entry["size"], mean, low, high), metric)
         )
     header = ["metric", "alone", "together", "difference [95% CI]", "verdict"]
-    table = summary.text_table(header, [[x.metric.heading, *x.cells()] for x in comparisons])
+    lines = [[x.metric.heading, *x.cells()] for x in comparisons]
+    if not has_together:
+        header = ["this site", "alone", "together minus alone [95% CI]", "verdict"]
+        lines = [line[:2] + line[3:] for line in lines]
+    table = summary.text_table(header, lines)
     first, examples = comparisons[0], f"This site's {scores['test_examples']:,} held-out examples"
     if math.isnan(first.difference.mean):
         reason = f"The {first.metric.name} is undefined here, as it is for a test set of one class."

@@ -1,23 +1,20 @@
 """The part of experiments.predict that applies a run of the task "tabular" or "text" to a table."""
 
-import math
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 from scipy import special
 
-from ccl_jax._core.randomness import Stream, generator
 from ccl_jax.runs.loaded_run import LoadedRun
 from ccl_jax.runs.summary import number_format, text_table
-from ccl_jax.tasks.tabular import cells, encoding, new_rows
+from ccl_jax.tasks import profile
+from ccl_jax.tasks.tabular import cells, checks, encoding, new_rows
 from ccl_jax.tasks.tabular.files import Rows
-from ccl_jax.training import class_metrics
-from experiments._support import csv_files
-
-_PROPORTIONS = ("auc", "accuracy", "balanced_accuracy")
+from ccl_jax.tasks.tabular.histograms import Pool
+from ccl_jax.tasks.tabular.report import content, page, scores
+from experiments._support import commands, csv_files
 
 
 def predict(
@@ -32,27 +29,44 @@ def predict(
     outputs, notes = run.table_outputs(run, rows, agent, check_scale)
     is_labelled = np.zeros(len(rows), bool)
     is_empty = np.isnan(outputs).reshape(len(rows), -1).any(axis=1)  # These rows have no text.
-    if label and rows.find(label.name):
-        is_labelled = cells.is_filled(rows.column(label.name))
+    names = [column.name for column in schema.outcome]
+    if label and all(map(rows.find, names)):
+        is_labelled = np.all([cells.is_filled(rows.column(name)) for name in names], axis=0)
+    elif label and any(map(rows.find, names)):
+        notes.append(f"The rows are not scored, because that needs both {' and '.join(names)}.")
     is_scored = is_labelled & ~is_empty
     if label and is_scored.any():
-        print(_report(run, rows.select(is_scored), outputs[is_scored], agent, path))
+        scored = rows.select(is_scored)
+        if schema.time is not None:
+            fix = profile.OVERRIDE if check_scale else None
+            notes += checks.check(scored, [schema.time], scored.origins[:, 0], fix, clips=False)
+        groups = new_rows.groups(scored, schema, run.config.group_column)
+        targets = encoding.targets(scored, *schema.outcome)
+        found = scores.Predictions(outputs[is_scored], targets, groups)
+        print(_describe_scores(run, found, agent, path))
         if not is_labelled.all():
             notes.append(
-                f"Rows without a value of {label.name} are not scored: {(~is_labelled).sum():,} of "
-                f"{len(rows):,}, starting with {rows.locate(int(is_labelled.argmin()))}."
+                f"Rows without a value of {' or '.join(names)} are not scored: {(~is_labelled).sum():,} "
+                f"of {len(rows):,}, starting with {rows.locate(int(is_labelled.argmin()))}."
             )
         own = run.config.data_dir and Path(run.config.data_dir).expanduser().resolve()
         if own and path.resolve().is_relative_to(own):
             notes.append(
                 f"{path} is in the run's --data_dir. Any training rows make these scores too good."
             )
+        if run.table is not None:
+            place = output and output.with_name(f"{output.stem}-report.html")
+            place = place or run.directory / f"validation-{path.stem}.html"
+            _write_page(place, _page(run, agent, path, scored, found))
     if output is not None or not is_scored.any():
         inputs = set(map(rows.find, run.column_names))
         others = rows.converted(lambda name, column: None if name in inputs else column)
         columns = new_rows.identifiers(others, schema, *identifiers)
         results = {"prediction" if label else "loss": outputs}
-        if label and label.classes:
+        if run.table is not None and (survival := run.table.survival) is not None:
+            risks = zip(survival.times, survival.risks(outputs).T, strict=True)
+            results = {f"risk_{time:g}": values for time, values in risks}
+        elif label and label.classes:
             results["prediction"] = np.array(label.classes, object)[outputs.argmax(axis=1)]
             names = [f"probability_{name}" for name in label.classes]
             results |= zip(names, special.softmax(outputs, axis=1).T, strict=True)
@@ -62,66 +76,45 @@ def predict(
         print(f"note: {note}", file=sys.stderr)
 
 
-def _report(run: LoadedRun, rows: Rows, outputs: np.ndarray, agent: int | None, path: Path) -> str:
-    """The intervals come from a jackknife that leaves out whole groups."""
-    label = run.label
-    assert label is not None
-    targets = encoding.targets(rows, run.schema.label)
-    groups = new_rows.groups(rows, run.schema, run.config.group_column)
-    count = int(groups.max()) + 1
-    parts = min(count, int(np.clip(2e6 // len(rows), 20, 200)))
-    part_of = generator(Stream.TAKE, 0, 3).permutation(count)[groups] % parts
-    score: Callable[..., dict[str, float]] = _of_classes if label.classes else _of_numbers
-    values = score(outputs, targets)
-    others = [
-        score(outputs[part_of != k], targets[part_of != k]) for k in range(parts) if parts > 1
-    ]
-    # A perfect score shows no variation. Its interval is that of the groups in the rarest class.
-    rarest = min(len(np.unique(groups[targets == k])) for k in set(targets)) if label.classes else 0
-    lines = []
-    for metric in (x for x in run.task.metrics if x.name in values):
-        value, size = values[metric.name], count if metric.name == "accuracy" else rarest
-        ends = _interval(metric.name, value, [x[metric.name] for x in others], size)
-        texts = [
-            f"{metric.scale * x:{number_format(metric)}}" if math.isfinite(x) else "undefined"
-            for x in (value, *ends)
-        ]
-        lines.append(
-            [metric.heading, texts[0], f"[{texts[1]}, {texts[2]}]" if ends else "undefined"]
+def _describe_scores(
+    run: LoadedRun, found: scores.Predictions, agent: int | None, path: Path
+) -> str:
+    measured, lines = scores.measure(found, Pool()), []
+    for metric in (x for x in run.task.metrics if x.name in measured):
+        value, low, high = (
+            f"{metric.scale * x:{number_format(metric)}}" if np.isfinite(x) else "undefined"
+            for x in measured[metric.name]
         )
-    grouped = f", in {count:,} groups" if count < len(rows) else ""
+        lines.append([metric.heading, value, low if low == "undefined" else f"[{low}, {high}]"])
+    rows, count = len(found.groups), found.groups.max() + 1
+    grouped = f", in {count:,} groups" if count < rows else ""
     return (
-        f"{run.config.label}, {run.model_name(agent)}, step {run.step}, on all {len(rows):,} rows of "
+        f"{run.config.label}, {run.model_name(agent)}, step {run.step}, on all {rows:,} rows of "
         f"{path} with a label{grouped}, assuming that none was used in training:\n"
         f"{text_table(['metric', 'value', '95% interval'], lines)}"
     )
 
 
-def _of_classes(logits: np.ndarray, labels: np.ndarray) -> dict[str, float]:
-    is_right, sizes = logits.argmax(axis=1) == labels, np.bincount(labels)
-    recalls = np.bincount(labels, is_right)[sizes > 0] / sizes[sizes > 0]
-    return {
-        "auc": class_metrics.exact_auc(logits, labels, np.ones(len(labels))),
-        "accuracy": is_right.mean(),
-        "balanced_accuracy": recalls.mean() if len(recalls) > 1 else math.nan,
-    }
+def _page(
+    run: LoadedRun, agent: int | None, path: Path, rows: Rows, found: scores.Predictions
+) -> str:
+    sample = content.Sample(encoding.inputs(rows, run.table), found.targets, found.groups)
+    apply = run.on_tables(run, agent)
+    report = content.compute(run.table, apply, {"validation rows": sample}, {}, Pool())
+    origin = (
+        f"It is the {run.model_name(agent)} of the run {run.directory.resolve().name}. This report "
+        f"validates it on {path.name}, assuming that none of these rows was used in training."
+    )
+    sent = "Nothing was sent. This report was computed on the machine that holds the rows."
+    return page.html(run.table, report, page.Setting(path.name, [origin], sent))
 
 
-def _of_numbers(predictions: np.ndarray, targets: np.ndarray) -> dict[str, float]:
-    error, variance = np.square(predictions - targets, dtype=float).mean(), targets.var(dtype=float)
-    return {"rmse": math.sqrt(error), "r2": 1 - error / variance if variance else math.nan}
-
-
-def _interval(name: str, value: float, without_part: list[float], size: int) -> list[float]:
-    """Returns a 95% interval within the metric's range; nothing if the rows are too few."""
-    if not without_part or not np.isfinite([value, *without_part]).all():
-        return []
-    variance = (len(without_part) - 1) * np.var(without_part)
-    quantile = special.stdtrit(len(without_part) - 1, 0.975)
-    if name in _PROPORTIONS:  # Wilson's interval, at the effective number of rows.
-        square = quantile**2 * (variance / (value * (1 - value)) if variance > 1e-20 else 1 / size)
-        margin = math.sqrt(square * (value * (1 - value) + square / 4))
-        return [(value + square / 2 + x) / (1 + square) for x in (-margin, margin)]
-    best = 1.0 if name == "r2" else 0.0  # The distance from it is positive, so it gets a factor.
-    spread = quantile * math.sqrt(variance) / (abs(value - best) or 1)
-    return sorted(best + (value - best) * math.exp(min(x, 50)) for x in (-spread, spread))
+def _write_page(path: Path, text: str) -> None:
+    """The directory of another hospital's run may be read-only, which must not cost the scores."""
+    try:
+        with commands.new_text(path) as file:
+            file.write(text)
+    except OSError as error:
+        print(f"warning: {path} cannot be written ({error}). Pass --output.", file=sys.stderr)
+    else:
+        print(f"report: {path}")

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import numpy as np
 
+from ccl_jax._core import csv_rows
 from ccl_jax.runs.reporting.comparison import Comparison
 from ccl_jax.runs.reporting.statistics import Difference
-from experiments._support import commands, csv_files
+from experiments._support import commands
 from experiments.site_report import _results
 from experiments.site_report._leakage import Copies
 from experiments.site_report._personal import PersonalRow
@@ -155,4 +156,4 @@ def _percent(fraction: float) -> str:
 
 def _write(file: Path, records: Sequence[Record]) -> None:
     with commands.new_text(file) as target:
-        csv_files.write_rows(target, [records[0], *(record.values() for record in records)])
+        csv_rows.write(target, [records[0], *(record.values() for record in records)])

@@ -10,6 +10,7 @@ import jax
 import numpy as np
 
 from ccl_jax import privacy
+from ccl_jax._core import csv_rows
 from ccl_jax.devices import hosts
 from ccl_jax.runs import alone, api, preparation, trainer
 from ccl_jax.runs.config import Config
@@ -24,7 +25,7 @@ from ccl_jax.training import jackknife
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.scorer import Variables
 from experiments import train as train_command
-from experiments._support import commands, csv_files, saved_flags
+from experiments._support import commands, saved_flags
 from experiments.site_report import _text, noise
 from experiments.site_report._results import ALL_SITES
 
@@ -73,7 +74,7 @@ def report(settings: dict[str, Any]) -> None:
             for site, x in by_site.items()
         ]
         header = ["site", "tested_on", "metric", *site_tasks.COMPARED, "verdict"]
-        csv_files.write_rows(file, [header, *records])
+        csv_rows.write(file, [header, *records])
     print(f"\n{text}\n\nFiles in {workdir.path}: {files}")
     print(console.what_next_with_model(run.directory.path, run.config))
 
@@ -114,7 +115,7 @@ def _measure(
         after = [x[name] for x in tests.measure(together, unions)]
         try:
             model = alone.train(run.config, own, workdir.path / "alone" / str(client))
-            before = [x[name] for x in tests.measure(model, unions)]
+            before = [x[name] for x in tests.measure(model.variables, unions, model.evaluator)]
         except (ValueError, Diverged) as error:
             hosts.note(f"note: {site} cannot train alone. {error}")
             before = [x._replace(value=math.nan) for x in after]
@@ -184,8 +185,11 @@ def _table(where: str, by_site: Mapping[str, Comparison]) -> str:
 
 def _method(run: preparation.Run, rows: Mapping[str, Mapping[str, Comparison]]) -> str:
     config, dataset = run.config, run.dataset
+    own = "the same task and preprocessing"
+    if dataset.is_table:
+        own = "the site's own choice among the columns, with its own preprocessing and model"
     sentences = [
-        f"Together: the consensus model of {config.label}. Alone: the same task and preprocessing, "
+        f"Together: the consensus model of {config.label}. Alone: {own}, "
         f"without privacy noise. Test examples: {dataset.test.size:,}, held out from training. "
         "difference: together minus alone. all sites: the mean over the sites, without those that lack "
         "an interval if others have one. The intervals hold for these trained models only."

@@ -62,7 +62,7 @@ from experiments.site_report._images import Images
 from experiments.site_report._predictions import Predictions, Predictor, Repetition
 from experiments.site_report._training import SubsetTrainer
 
-_OF_TASKS = ("class_names", "regression", "schema", "steps_per_epoch")
+_OF_TASKS = ("class_names", "regression", "time_column", "schema", "steps_per_epoch")
 SETTINGS = (
     *("task", *_OF_TASKS),
     *("data_dir", "labels", "label_column", "site_column", "group_column", "skip"),

@@ -5,10 +5,11 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax import privacy
+from ccl_jax._core import csv_rows
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.reporting.comparison import Comparison
 from ccl_jax.runs.summary import text_table
-from experiments._support import commands, csv_files
+from experiments._support import commands
 
 FILE = "noise.csv"
 
@@ -40,7 +41,7 @@ def report(workdir: Path, by_kind: Mapping[str, Comparison], stated: privacy.Gua
     records = [[k, *budget, x.metric.name, *x[:2], *x.difference[1:4]] for k, x in by_kind.items()]
     scores = ["without_privacy", "with_privacy", "difference", "difference_low", "difference_high"]
     with commands.new_text(workdir / FILE) as file:
-        csv_files.write_rows(file, [["noise", "epsilon", "delta", "metric", *scores], *records])
+        csv_rows.write(file, [["noise", "epsilon", "delta", "metric", *scores], *records])
     header = [first.metric.heading, "without privacy", "with privacy", "difference [95% CI]"]
     table = text_table(header, [[kind, *x.cells()[:3]] for kind, x in by_kind.items()])
     return (

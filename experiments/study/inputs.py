@@ -60,7 +60,7 @@ def dataset(config: Config) -> Any:
     # These select the sites of a folder, the default image size and the normalisation.
     names += ["partition", "model", "dp_epsilon"]
     if config.task is not None:
-        names += ["class_names", "regression", "schema", *tasks.TEXT_SETTINGS]
+        names += ["class_names", "regression", "schema", *tasks.BUILT_IN_SETTINGS]
     return _read(Config(**{name: getattr(config, name) for name in names}))
 
 
@@ -193,6 +193,11 @@ def _data(config: Config) -> Parts:
             raise ValueError(
                 f"The column {config.label_column} has numbers, whose metrics differ from those of "
                 "classes. Set regression = true in the plan, or list the classes in class_names."
+            )
+        if first.time_column and not config.time_column:
+            raise ValueError(
+                "The schema has a time to an event, whose metrics differ from those of classes. Set "
+                f'time_column = "{first.time_column}" in the plan.'
             )
         return {"examples": digest([first.checksum, first.client_names])}
     if first not in _parts_by_dataset:

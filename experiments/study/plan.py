@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from ccl_jax import losses, tasks
+from ccl_jax import losses
 from ccl_jax._core.settings import AUTO, literal
 from ccl_jax.models import finetuning, pretrained
 from ccl_jax.runs import adapters, preparation
@@ -562,7 +562,7 @@ def _keys_of(config: Config | None, image_keys: Sequence[str]) -> list[str]:
     """Completes `CURVES` or `SUMMARY`. For a task, its metrics replace the accuracies."""
     if config is None or config.task is None:
         return [*image_keys, *further_image_keys()]
-    task = tasks.get(config.task).for_labels(config.regression, config.label_column)
+    task = config.task_for_labels()
     of_metrics = [key for metric in task.metrics for key in metric.keys]
     of_training = ["train_loss"] if task.loss_fn else ["cross_entropy", "train_accuracy"]
     others = [key for key in image_keys if "accuracy" not in key and key != "cross_entropy"]

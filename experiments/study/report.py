@@ -30,6 +30,7 @@ from pathlib import Path
 from absl import flags
 
 from ccl_jax import plots
+from ccl_jax._core import csv_rows
 from ccl_jax.runs.reporting.statistics import (
     CANNOT_TELL,
     FEWEST_SEEDS,
@@ -37,7 +38,7 @@ from ccl_jax.runs.reporting.statistics import (
     NO_DIFFERENCE,
     WIDEST_POINTS,
 )
-from experiments._support import commands, csv_files
+from experiments._support import commands
 from experiments.study import (
     _clients,
     _ranking_figures,
@@ -99,7 +100,7 @@ def write(outcome: Outcome, results: Path, total: int) -> Path:
     header, rows = figures.table_of_curves(outcome)
     if rows:
         with (where / "curves.csv").open("w", encoding="utf-8", newline="") as file:
-            csv_files.write_rows(file, [header, *rows])
+            csv_rows.write(file, [header, *rows])
     for drawing, extension in itertools.product(drawings, ("png", "pdf")):
         picture = where / f"{drawing.name}.{extension}"
         with plots.attempt(picture.name):

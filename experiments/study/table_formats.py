@@ -7,9 +7,9 @@ import textwrap
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from ccl_jax._core import csv_rows
 from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.summary import text_table
-from experiments._support import csv_files
 from experiments.study import grid, latex, symbols
 from experiments.study._quantities import Quantity
 from experiments.study.grid import Grid
@@ -102,7 +102,7 @@ def csv(outcome: Outcome) -> str:
         for method in grid.of(outcome, metric).rows
     ]
     file = io.StringIO()
-    csv_files.write_rows(file, [list(rows[0]), *(list(row.values()) for row in rows)])
+    csv_rows.write(file, [list(rows[0]), *(list(row.values()) for row in rows)])
     return file.getvalue()
 
 

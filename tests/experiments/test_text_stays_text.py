@@ -13,8 +13,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
+from ccl_jax._core import csv_rows
 from ccl_jax.runs.reporting import console
-from experiments._support import commands, csv_files, slurm
+from experiments._support import commands, slurm
 from experiments.study import latex
 from experiments.study.table_formats import escape_markdown, markdown
 
@@ -70,7 +71,7 @@ def test_latex(text):
 @example("a\r=1+1")
 def test_csv(text):
     file = io.StringIO(newline="")
-    csv_files.write_rows(file, [[text, "end"]])
+    csv_rows.write(file, [[text, "end"]])
     file.seek(0)
     ((cell, end),) = csv.reader(file)
     assert end == "end" and cell in (text, f"'{text}")

@@ -22,6 +22,7 @@ _CHOSEN = {
     "weights": settings.AUTO,
     "gossip_rate": None,
     "regression": None,
+    "time_column": None,
     **dict.fromkeys(_OF_PRIVACY),
 }
 

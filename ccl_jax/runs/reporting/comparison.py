@@ -11,6 +11,7 @@ from ccl_jax.runs.reporting import statistics
 from ccl_jax.runs.reporting.statistics import CANNOT_TELL, NO_DIFFERENCE, Difference
 from ccl_jax.runs.summary import number_format
 from ccl_jax.training import class_metrics, jackknife, scores
+from ccl_jax.training.evaluator import Evaluator
 from ccl_jax.training.metrics import ACCURACY, Metric
 from ccl_jax.training.scorer import Variables
 
@@ -83,10 +84,16 @@ class TestSets:
             self._ranks = self._ranks[positions][group_of]
 
     def measure(
-        self, trained: Variables, unions: Sequence[Sequence[int]]
+        self,
+        trained: Variables,
+        unions: Sequence[Sequence[int]],
+        evaluator: Evaluator | None = None,
     ) -> list[dict[str, Measured]]:
-        """Returns the metrics of a model, by name, for each union of the subsets with these indices."""
-        results, few = self._evaluator.of_one(trained), jackknife.FEW_PARTS
+        """Returns the metrics of a model, by name, for each union of the subsets with these indices.
+
+        A model with another architecture than the run's needs its own `evaluator` of the examples.
+        """
+        results, few = (evaluator or self._evaluator).of_one(trained), jackknife.FEW_PARTS
         # Cells matter only for metrics that are no sums, and these have few parts.
         rows, found = results.of_consensus(self._subset_of * few + self._ranks % few), []
         for union in unions:

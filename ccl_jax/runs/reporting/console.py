@@ -233,6 +233,10 @@ class Reporter:
         form = ".1%" if metric.unit == "%" else "#.4g"
         # A real site has the consensus model only at the end.
         shown |= {name: format(row[key], form) for name, key in keys.items() if key in row}
+        if self._run.config.task == tabular.NAME and shown.get("local", "") == shown.get(
+            "consensus"
+        ):
+            shown = {"loss": shown["loss"], metric.name: shown["consensus"]}
         self._bar.set_postfix(shown)
         self._said = "".join(f", {name} {value}" for name, value in shown.items())
 
@@ -283,6 +287,7 @@ def what_next(directory: Path, config: Config, run: Path | None = None) -> str:
     again = [*program(), f"--workdir={directory}", "--resume", f"--epochs={2 * config.epochs}"]
     compare = [*launcher.words("compare"), str(directory), *([] if run else ["ANOTHER_RUN"])]
     is_final = config.final_merge or config.dp_epsilon or config.budget_seconds
+    is_final = is_final or config.is_fitted_exactly
     commands = [compare] if is_final or _is_in_notebook() else [compare, again]
     lines = [f"  {shlex.join(words)}" for words in commands]
     return "\n".join([what_next_with_model(run or directory, config), *lines])

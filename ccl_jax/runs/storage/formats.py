@@ -16,7 +16,7 @@ import numpy as np
 
 from ccl_jax import privacy
 
-FORMAT = 13
+FORMAT = 14
 
 PRIVACY_DEFAULTS = {"dp_delta": 1e-5, "dp_unit": "image", "dp_secret": False}
 """The values of the privacy settings that were not passed, up to format 8. Format 9 stores None."""
@@ -59,6 +59,11 @@ def has_own_site_trainer(stored: Mapping[str, Any]) -> bool:
     That trainer wrote a config.json at real sites, with the number of the site as `process_id`.
     """
     return stored.get("process_id") is not None
+
+
+def has_joint_report(preprocessing: Mapping[str, Any]) -> bool:
+    """Whether the sites of a run on tables pool their scores at its end, as since format 14."""
+    return "survival" in preprocessing
 
 
 def task(stored: Mapping[str, Any]) -> dict[str, Any]:

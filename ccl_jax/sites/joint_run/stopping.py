@@ -20,6 +20,10 @@ def apply(config: Config, connection: Connection) -> tuple[Config, Connection]:
             "--early_stopping needs the validation losses of all sites, which differential privacy "
             "does not cover. Remove it, or --dp_epsilon."
         )
+    if config.is_fitted_exactly:
+        raise ValueError(
+            "--model=linear is fitted exactly, without epochs. Remove --early_stopping."
+        )
     saved = run_identity.saved_flags(RunDirectory(config.workdir or ""))
     fraction = config.validation or saved.get("validation", _VALIDATION)
     flags = {**connection.flags, "validation": fraction}

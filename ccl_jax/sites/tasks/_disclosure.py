@@ -36,9 +36,19 @@ class TaskMessages(messages.Messages):
     def of_exact_sum(self) -> Disclosure:
         """Returns the messages of a task's call of `sum_over_sites`."""
         statistics = disclosure.of_statistics(self.is_masked, is_private=False)
-        exact = [content for content in self.of_preparation() if content.risk]
+        exact = [x for x in self.of_preparation() if x.risk and x not in self._of_report()]
         sent = self.of_sum(*exact or [statistics])
         return sent._replace(remedy=sent.remedy or _WITHOUT_SUMS)
+
+    def of_report(self) -> Disclosure:
+        """Returns the messages of a sum for the report on a table."""
+        return self.of_sum(*self._of_report())
+
+    def _of_report(self) -> list[Content]:
+        return [
+            Content("counts and histograms for the report", self.is_masked, "single records"),
+            Content("the site's test scores", False, "single records"),
+        ]
 
     def unit(self, has_groups: bool) -> str:
         """Returns the unit of the ledger for examples with or without groups."""
@@ -52,12 +62,13 @@ class TaskMessages(messages.Messages):
         return f"group ({dataset.group})" if unit == privacy.GROUP else unit
 
     def of_preparation(self) -> list[Content]:
-        """Returns the contents of the sums that the task's function is expected to compute."""
+        """Returns the contents of the sums that the task is expected to compute outside of training."""
         config = self.config
         statistics = disclosure.of_statistics(self.is_masked, self.is_private)
         if config.task == tasks.tabular.NAME:
             trials = Content("trial models", self.is_masked, "single records")
-            return [] if self.is_private else [statistics, trials]
+            fits = [] if config.model == tasks.tabular.LINEAR else [trials]
+            return [] if self.is_private else [statistics, *fits, *self._of_report()]
         if config.task == tasks.text.NAME:
             finds_classes = config.label_column is not None and config.class_names is None
             return [disclosure.CLASS_NAMES] * finds_classes

@@ -32,9 +32,12 @@ def compare_with_alone(run: Run, consensus: Variables, stopping: alone.Stopping 
         hosts.note(f"note: There is no comparison, because this site cannot train alone. {error}")
         return {}
     tests = comparison.TestSets(run, [np.arange(run.problem.test.size)])
-    (before,), (after,) = (tests.measure(x, [[0]]) for x in (model, consensus))
+    (before,) = tests.measure(model.variables, [[0]], model.evaluator)
+    (after,) = tests.measure(consensus, [[0]])
+    # Except for classes, the scale of a table's loss depends on the preprocessing.
+    has_own_loss = model.evaluator is not None and run.problem.loss_fn is not None
     entries = {}
-    for metric in run.config.metrics():
+    for metric in (x for x in run.config.metrics() if not (has_own_loss and x.name == "loss")):
         found = comparison.compare(metric, before[metric.name], after[metric.name])
         size, interval = before[metric.name].size, found.difference[1:4]
         values = dict(zip(COMPARED, (found.alone, found.together, *interval), strict=True))

@@ -21,7 +21,7 @@ from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.joint_run import final_models, stopping, training
 from ccl_jax.sites.joint_run.sums import Sums, has_begun, starting_again
-from ccl_jax.sites.tasks import _disclosure, _scores, _setup
+from ccl_jax.sites.tasks import _disclosure, _report, _scores, _setup
 from ccl_jax.sites.tasks._setup import Numbers
 from ccl_jax.training.progress import Row
 
@@ -48,7 +48,7 @@ def train(
       code: The checksums of the files that define the task.
 
     Returns:
-      The scores, which stay at this site.
+      The scores. They stay at this site, except in the pooled report on a table.
     """
     environment.keep_programs(config.compile_cache)
     config = _setup.with_defaults(config, given, len(connection.entries))
@@ -88,7 +88,10 @@ def train(
         score=functools.partial(_scores.score, run),
         given=run.dataset.given,
     )
-    row, consensus, _, is_saved = training.train(run, setup, connection, arguments)
+    row, consensus, summary, is_saved = training.train(run, setup, connection, arguments)
+    if dataset.is_table and is_saved and not arguments.get("serve"):
+        with preparation.as_in_training(config):
+            _report.write(run, consensus, summary, connection, sums)
     if compares and is_saved and "comparison" not in row:
         with preparation.as_in_training(config):
             row |= _scores.compare_with_alone(run, consensus, held_out)

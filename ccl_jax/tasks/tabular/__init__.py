@@ -21,7 +21,16 @@ load Arrow.
 """
 
 from ccl_jax.tasks.tabular import _task, model, preprocessing, schema
-from ccl_jax.tasks.tabular._task import NAME, PRIVATE_EPOCHS
+from ccl_jax.tasks.tabular._task import LINEAR, NAME, PRIVATE_EPOCHS
 from ccl_jax.tasks.tabular.preprocessing import Preprocessing
 
-__all__ = ["NAME", "PRIVATE_EPOCHS", "Preprocessing", "_task", "model", "preprocessing", "schema"]
+__all__ = [
+    "LINEAR",
+    "NAME",
+    "PRIVATE_EPOCHS",
+    "Preprocessing",
+    "_task",
+    "model",
+    "preprocessing",
+    "schema",
+]

@@ -1,6 +1,7 @@
 """Turns the tables in a folder into the examples of the task."""
 
 import dataclasses
+import functools
 import hashlib
 import json
 import tomllib
@@ -18,6 +19,7 @@ from ccl_jax.tasks._reading import Site
 from ccl_jax.tasks.tabular import (
     _copies,
     _fitting,
+    _linear,
     _selection,
     _sites,
     cells,
@@ -42,6 +44,7 @@ def read(
     flags: draft.Choices,
     schema: Schema | None,
     is_private: bool,
+    is_linear: bool,
 ) -> PreparedData:
     """Reads and checks the tables, holds out test rows, fits the preprocessing and encodes all rows."""
     fitted = None if place.preprocessing is None else Preprocessing.from_json(place.preprocessing)
@@ -53,7 +56,7 @@ def read(
     if schema is None:
         drafted, schema = _draft(path, parts, flags)
     if is_private and fitted is None:
-        fitted = Preprocessing.public(schema)
+        fitted = Preprocessing.public(schema, is_linear)
     is_public = fitted is not None and fitted.is_public
 
     site_column = None if place.name else flags.site_column or schema.site
@@ -63,7 +66,7 @@ def read(
     rows, notes = _declared_rows(parts, schema, patients.header, site_column, is_public)
     del parts
     names, of_row = _sites.find_sites(path, rows, site_column, place)
-    targets = encoding.targets(rows, schema.label)
+    targets = encoding.targets(rows, *schema.outcome)
     notes += checks.check(rows, schema.columns.values(), of_row, _IF_RIGHT, is_public)
 
     groups, contents = patients.groups(rows, of_row), _copies.find(rows, label, site_column)
@@ -72,18 +75,22 @@ def read(
         inputs = encoding.inputs(rows, fitted)
         group, groups = patients.names(rows, clients, (inputs, targets))
     is_training = _sites.hold_out(of_row, groups, contents, place, by_hash=is_public)
-    sites = _fitting.Sites(rows, names, of_row, groups, is_training, place, total)
+    numbers = functools.partial(encoding.numbers, rows)
+    sites = _fitting.Sites(numbers, names, of_row, groups, is_training, place, total)
     is_new = fitted is None
     if fitted is None:
         _agree_on(schema, sites)
-        fitted = _fitting.fit(sites, schema)
+        fitted = _fitting.fit(sites, schema, targets, is_linear)
     if not is_public:
         inputs = encoding.inputs(rows, fitted)
-    if is_new:
+    if is_new and is_linear:
+        fitted, of_fit = _linear.fit(sites, fitted, (inputs, targets))
+        notes += of_fit
+    elif is_new:
         fitted = _selection.choose(sites, fitted, (inputs, targets), contents)
 
     notes.insert(0, _summary(fitted, drafted, unlisted, is_training))
-    del rows, sites
+    del rows, sites, numbers
     pa.default_memory_pool().release_unused()
     train, test = (
         jax.tree.map(lambda x, y=y: x[y], (inputs, targets)) for y in (is_training, ~is_training)
@@ -94,7 +101,8 @@ def read(
     if len(names) > 1 or place.name is not None:
         data = data._replace(train_clients=clients[is_training], test_clients=clients[~is_training])
     data.preprocessing, data.notes = place.preprocessing or fitted.to_json(), tuple(notes)
-    data.regression, data.draft = not fitted.label.classes, drafted
+    data.regression, data.draft = fitted.is_regression, drafted
+    data.time_column = schema.time.name if schema.time else None
     data.is_public, data.group = is_public, group
     data.contents = contents[is_training], contents[~is_training]
     return data
@@ -123,9 +131,10 @@ def _declared_rows(
         if site is not None:  # A site may be called NA.
             names = cells.as_text(part.column(site), frozenset([""]))
             rows = dataclasses.replace(rows, columns={**rows.columns, str(part.find(site)): names})
-        rows, of_file = filled_rows(rows, schema.label.name)
+        for column in schema.outcome:
+            rows, of_file = filled_rows(rows, column.name)
+            notes += of_file
         labelled.append(rows)
-        notes += of_file
     return files.join(labelled), notes
 
 
@@ -158,9 +167,13 @@ def _summary(
     """The counts are those of this site's rows."""
     label = fitted.label
     kind = f"has the classes {checks.listed(label.classes)}" if label.classes else "is a number"
+    if time := fitted.schema.time:
+        censored, event = fitted.schema.label.names
+        kind = f"is an event at the time {time.name} if it is {event}, and censored if it is {censored}"
     sentences = [
         f"{is_training.sum():,} rows are for training and {(~is_training).sum():,} for the test, "
-        f"the same in every run. The label {label.name} {kind}."
+        f"the same in every run {'with' if fitted.is_public else 'without'} privacy. The label "
+        f"{label.name} {kind}."
     ]
     if unlisted and drafted is None:
         sentences.append(f"These columns are not inputs in the schema: {checks.listed(unlisted)}.")

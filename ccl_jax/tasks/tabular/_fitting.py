@@ -7,10 +7,9 @@ from typing import Any
 import numpy as np
 
 from ccl_jax.tasks._reading import Site
-from ccl_jax.tasks.tabular import encoding
-from ccl_jax.tasks.tabular.files import Rows
 from ccl_jax.tasks.tabular.preprocessing import Label, Numeric, Preprocessing, categorical_of
 from ccl_jax.tasks.tabular.schema import Schema
+from ccl_jax.tasks.tabular.survival import Survival
 
 _FEWEST_VALUES = 5
 _MOST_BINS, _ROWS_PER_BIN = 12, 40
@@ -28,7 +27,7 @@ class Sites:
     """The rows that this process holds, and its connection to any other sites.
 
     Attributes:
-      rows: The training and test rows.
+      numbers: Returns the `[rows]` values of a numeric column, with NaN for missing ones.
       names: The names of the sites whose rows these are.
       of_row: `[rows]`, indices of `names`.
       groups: `[rows]`, a number for each row's patient or other group; None without groups.
@@ -37,7 +36,7 @@ class Sites:
       total: Sums a pytree over the real sites.
     """
 
-    rows: Rows
+    numbers: Callable[[str], np.ndarray]
     names: Sequence[str]
     of_row: np.ndarray
     groups: np.ndarray | None
@@ -46,12 +45,12 @@ class Sites:
     total: Callable[[Any], Any]
 
 
-def fit(sites: Sites, schema: Schema) -> Preprocessing:
-    """Returns the same preprocessing at every site."""
-    columns = [x for x in (*schema.inputs, schema.label) if not x.categories]
+def fit(sites: Sites, schema: Schema, targets: np.ndarray, is_linear: bool) -> Preprocessing:
+    """Returns the same preprocessing at every site, given the targets of all rows."""
+    columns = [x for x in (*schema.inputs, *schema.outcome) if not x.categories]
     values = np.empty((len(columns), sites.is_training.sum()))
     for position, column in enumerate(columns):
-        values[position] = encoding.numbers(sites.rows, column.name)[sites.is_training]
+        values[position] = sites.numbers(column.name)[sites.is_training]
     is_compared = [not x.differs_by_site for x in columns]
     _check_scales(sites, [x.name for x in columns if not x.differs_by_site], values[is_compared])
 
@@ -59,14 +58,18 @@ def fit(sites: Sites, schema: Schema) -> Preprocessing:
     # The sum of a few values would reveal them.
     is_measured = counts >= _FEWEST_VALUES
     names = [x.name for x, is_kept in zip(columns, is_measured, strict=True) if is_kept]
-    statistics = _statistics(sites, values[is_measured], counts[is_measured])
+    statistics = _statistics(sites, values[is_measured], counts[is_measured], not is_linear)
     marks = rows - counts[is_measured] >= _FEWEST_VALUES
     numeric = {
         name: Numeric(name, *found, bool(marks_missing))
         for name, found, marks_missing in zip(names, statistics, marks, strict=True)
     }
-    label = Label(schema.label.name, schema.label.names)
-    if not label.classes:
+    label, survival = Label(schema.label.name, schema.label.names), None
+    if schema.time is not None:
+        numeric.pop(schema.time.name, None)
+        label, survival = Label(label.name), Survival.fit(targets[sites.is_training], sites.total)
+        survival = survival.at(schema.times or survival.times)
+    elif not label.classes:
         target = numeric.pop(label.name, None)
         if target is None or not target.deviation:
             raise ValueError(f"The training rows have too few different values of {label.name}.")
@@ -74,10 +77,11 @@ def fit(sites: Sites, schema: Schema) -> Preprocessing:
     inputs = tuple(x for x in numeric.values() if x.deviation or x.marks_missing)
     if not inputs and not categorical_of(schema):
         raise ValueError(
-            f"Every input in {sites.rows.sources[0].path} is constant, or has fewer than "
-            f"{_FEWEST_VALUES} values. Add rows or columns."
+            f"Every input is constant, or has fewer than {_FEWEST_VALUES} values in the training rows. "
+            "Add rows or columns."
         )
-    return Preprocessing(label, inputs, categorical_of(schema), int(rows), schema)
+    fitted = Preprocessing(label, inputs, categorical_of(schema), int(rows), schema)
+    return dataclasses.replace(fitted, survival=survival, is_linear=is_linear)
 
 
 def _check_scales(sites: Sites, names: list[str], values: np.ndarray) -> None:
@@ -120,7 +124,7 @@ def _check_scales(sites: Sites, names: list[str], values: np.ndarray) -> None:
 
 
 def _statistics(
-    sites: Sites, values: np.ndarray, counts: np.ndarray
+    sites: Sites, values: np.ndarray, counts: np.ndarray, has_bins: bool
 ) -> list[tuple[float, float, tuple[float, ...]]]:
     """Returns the mean, the deviation and the bin edges of `[columns, training rows]` values."""
     if not len(values):
@@ -128,7 +132,9 @@ def _statistics(
     means = sites.total(np.nansum(values, axis=1)) / counts
     deviations = np.sqrt(sites.total(np.nansum((values - means[:, None]) ** 2, axis=1)) / counts)
     deviations[deviations <= 1e-7 * np.abs(means)] = 0  # The model computes in float32.
-    means, deviations = _rounded(means), _rounded(deviations)
+    means, deviations = rounded(means), rounded(deviations)
+    if not has_bins:
+        return [(*x, ()) for x in zip(means.tolist(), deviations.tolist(), strict=True)]
     groups = None if sites.groups is None else sites.groups[sites.is_training]
     # Each patient's value counts once. Otherwise one patient's rows could put an edge at an extreme.
     ordered = [once_per_group(x, groups) for x in values]
@@ -165,7 +171,7 @@ def _quantiles(
         part = (below[..., 1:-1] < ranks[..., None]).sum(axis=-1)
         lows = lows + widths * part * is_open
         is_open &= np.take_along_axis(np.diff(below), part[..., None], -1)[..., 0] >= _FEW_ROWS
-    edges = [np.unique(_rounded(x)).tolist() for x in lows + widths / 2]
+    edges = [np.unique(rounded(x)).tolist() for x in lows + widths / 2]
     return [tuple(x) if len(x) > 1 else () for x in edges]
 
 
@@ -178,6 +184,6 @@ def _levels(count: float) -> np.ndarray:
     return np.concatenate([tails, inner, 1 - tails])
 
 
-def _rounded(values: np.ndarray) -> np.ndarray:
+def rounded(values: np.ndarray) -> np.ndarray:
     """Removes the last digits, which depend on the order of a sum."""
     return np.array([float(f"{x:.7g}") for x in values])

@@ -64,7 +64,7 @@ def choose(
     classes = len(fitted.label.classes)
     # Adam moves every weight equally fast, which is too slow for few features and too fast for many.
     gain = round(min(_LARGEST_GAIN, (_BALANCED_FEATURES / features) ** 0.5), 2)
-    fitted = dataclasses.replace(fitted, gain=gain, has_trend=not classes)
+    fitted = dataclasses.replace(fitted, gain=gain, has_trend=fitted.is_regression)
     weights = (features + 2 * model.HIDDEN_UNITS) * (model.HIDDEN_UNITS + classes)
     if fitted.rows < _FEWEST_ROWS or weights > _MOST_WEIGHTS or sites.place.is_check:
         family = _WITH_NETWORK if fitted.rows >= max(_FEWEST_ROWS, features) else _ADDITIVE
@@ -84,7 +84,7 @@ def _best(losses: list[np.ndarray]) -> tuple[int, int]:
     """Returns the indices of the best round and candidate."""
     has_network = np.repeat([0, 1], [len(_ADDITIVE), len(_WITH_NETWORK)])
     costs = _COST_OF_NETWORK * has_network + _COST_OF_ROUND * np.arange(len(losses))[:, None]
-    scores = np.nan_to_num(np.array(losses) * (1 + costs), nan=np.inf)
+    scores = np.nan_to_num(np.array(losses) + np.abs(losses) * costs, nan=np.inf)
     return divmod(int(scores.argmin()), len(has_network))
 
 
@@ -184,9 +184,9 @@ class _Trial:
         outputs: Any = model.Model(self.fitted).apply(
             params, inputs, key is not None, penalties, rngs=rngs
         )
-        if self.fitted.label.classes:
+        if (loss_fn := model.loss_of(self.fitted)) is None:
             return optax.softmax_cross_entropy_with_integer_labels(outputs[1], targets)
-        return model.squared_error(self.fitted.label.deviation, outputs, targets)
+        return loss_fn(outputs, targets)
 
     def init(self, inputs: Mapping[str, np.ndarray], repeats: int) -> tuple[list[PyTree], PyTree]:
         """Draws the weights with NumPy, because compiling JAX's generator would take seconds."""

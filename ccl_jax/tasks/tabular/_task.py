@@ -17,14 +17,18 @@ from ccl_jax.tasks.tabular import schema as schemas
 from ccl_jax.tasks.tabular.model import (
     LEARNING_RATE,
     USUAL_STEPS,
-    LinearModel,
+    FittedModel,
     Model,
+    PrivateModel,
+    loss_of,
     squared_error,
 )
 from ccl_jax.tasks.tabular.preprocessing import Preprocessing
+from ccl_jax.tasks.tabular.survival import Survival, c_index
 from ccl_jax.training.metrics import BUILT_IN, LOSS, Metric
 
 NAME = "tabular"
+LINEAR = "linear"
 PRIVATE_EPOCHS = 100
 
 Outputs = tuple[Any, Any]
@@ -40,7 +44,9 @@ def read(
     class_names: str | None,
     regression: bool | None,
     schema: str | None,
+    time_column: str | None,
     dp_epsilon: float | None,
+    model: str,
 ) -> PreparedData:
     """Reads one table, or a folder with a file or subfolder for each site."""
     from ccl_jax.tasks.tabular import _examples, draft  # Arrow starts threads when it is imported.
@@ -54,9 +60,11 @@ def read(
         raise ValueError(
             "--regression predicts a number, not a class. Remove it, or --class_names."
         )
+    if regression and time_column:
+        raise ValueError("--regression cannot be combined with --time_column. Remove one of them.")
     if schema and class_names:
         raise ValueError("The schema lists the classes. Remove --class_names.")
-    declared = None if schema is None else schemas.read(Path(schema), label_column)
+    declared = None if schema is None else schemas.read(Path(schema), label_column, time_column)
     if declared and regression not in (None, not declared.label.categories):
         raise ValueError(f"--regression contradicts the label in {schema}. Remove the flag.")
     if place.preprocessing is None:
@@ -66,8 +74,10 @@ def read(
             f"The schema {schema} has changed since the run began. Restore it, or start a new run."
         )
     classes = () if class_names is None else declared_classes.parse(class_names)
-    flags = draft.Choices(label_column or "", site_column, group_column, classes, regression)
-    return _examples.read(data_dir, place, sum_over_sites, flags, declared, dp_epsilon is not None)
+    columns = label_column or "", site_column, group_column
+    flags = draft.Choices(*columns, classes, regression, time_column)
+    is_private, is_linear = dp_epsilon is not None, model == LINEAR
+    return _examples.read(data_dir, place, sum_over_sites, flags, declared, is_private, is_linear)
 
 
 def _check_origin(
@@ -106,29 +116,36 @@ _OF_NUMBERS = (
     Metric("r2", _r2, higher_is_better=True),
     LOSS,
 )
+_OF_TIMES = (Metric("c_index", c_index, higher_is_better=True, chance=0.5), LOSS)
 
 
 class _Tabular(Task):
     """`Task` documents the methods."""
 
-    def for_labels(self, regression: bool | None, label_column: str | None) -> Task:
-        if not regression:
-            return self
-        loss_fn = functools.partial(squared_error, 1.0)
-        return dataclasses.replace(self, loss_fn=loss_fn, metrics=_OF_NUMBERS)
+    def for_labels(
+        self, regression: bool | None, label_column: str | None, time_column: str | None
+    ) -> Task:
+        if time_column:
+            loss_fn = Survival(starts=(0.0,), rates=(1.0,), follow_up=1.0).loss
+            return dataclasses.replace(self, loss_fn=loss_fn, metrics=_OF_TIMES)
+        if regression:
+            squared = functools.partial(squared_error, 1.0)
+            return dataclasses.replace(self, loss_fn=squared, metrics=_OF_NUMBERS)
+        return self
 
     def for_data(self, preprocessing: Mapping[str, Any] | None) -> Task:
         assert preprocessing is not None
         fitted = Preprocessing.from_json(preprocessing)
+        model: Model
         if fitted.is_public:  # Full batches get the most out of a privacy budget.
-            length = Length(PRIVATE_EPOCHS, steps=1)
-            task = dataclasses.replace(self, model=LinearModel(fitted), length=length)
+            model, length = PrivateModel(fitted), Length(PRIVATE_EPOCHS, steps=1)
+        elif fitted.is_linear:  # The run only tests and stores the model.
+            model, length = FittedModel(fitted), Length(1, steps=1)
         else:
-            task = dataclasses.replace(self, model=Model(fitted), length=_length(fitted))
-        if fitted.label.classes:
-            return task
-        loss_fn = functools.partial(squared_error, fitted.label.deviation)
-        return dataclasses.replace(task, loss_fn=loss_fn, metrics=_OF_NUMBERS)
+            model, length = Model(fitted), _length(fitted)
+        time = fitted.schema.time
+        task = self.for_labels(fitted.is_regression, None, time.name if time else None)
+        return dataclasses.replace(task, model=model, length=length, loss_fn=loss_of(fitted))
 
 
 def _length(fitted: Preprocessing) -> Length:

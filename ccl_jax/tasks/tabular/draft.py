@@ -7,6 +7,7 @@ import collections
 import json
 import math
 import re
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -18,9 +19,7 @@ from ccl_jax.tasks._reading import Site
 from ccl_jax.tasks.tabular import _identifiers, _sites, cells, checks, files
 from ccl_jax.tasks.tabular._identifiers import COMPACT_DATE, MOST_CATEGORIES
 from ccl_jax.tasks.tabular.files import Rows
-from ccl_jax.tasks.tabular.schema import MISSING, key
-
-FEWEST_PATIENTS = 5
+from ccl_jax.tasks.tabular.schema import FEWEST_PATIENTS, MISSING, evident_event, key
 
 # Up to this many different numbers can be codes, such as classes or the stages 1, 2 and 2a.
 _MOST_CODES = 10
@@ -45,6 +44,7 @@ class Choices(NamedTuple):
     group_column: str | None = None
     classes: tuple[str, ...] = ()
     regression: bool | None = None
+    time_column: str | None = None
 
 
 class Draft(NamedTuple):
@@ -96,7 +96,8 @@ def write(path: Path, parts: Sequence[Rows], given: Choices, is_shared: bool = T
     fewest = FEWEST_PATIENTS if is_shared or len(names) > 1 else 1
     label = rows.find(given.label_column) or given.label_column
     site = given.site_column and rows.find(given.site_column)
-    others = [name for name in rows.columns if name not in (label, site)]
+    time = given.time_column and (rows.find(given.time_column) or given.time_column)
+    others = [name for name in rows.columns if name not in (label, site, time)]
     filled = {name: cells.as_text(rows.column(name)) for name in others}
     found = _identifiers.find(
         filled, cells.as_text(rows.column(label)), sites, asks=given.group_column is None
@@ -120,6 +121,9 @@ def write(path: Path, parts: Sequence[Rows], given: Choices, is_shared: bool = T
         )
 
     lines = [_PREFACE, f"schema.label = {_quoted(label)}"]
+    if time:
+        lines += _of_event(label, entries[label], time, given, doubts)
+        entries = {label: entries[label], time: _time(table, time), **entries}
     if patient:
         reason = "from --group_column" if given.group_column else found.reasons[patient]
         lines.append(f"schema.patient = {_quoted(patient)}  # {reason}")
@@ -172,6 +176,36 @@ def _label(table: _Table, name: str, given: Choices, fewest: int, doubts: list[s
         f"; add the classes of fewer than {fewest} patients" * (is_filled > is_listed).any().item()
     )
     return _Entry(_array(classes), f"the label, with classes{rare}")
+
+
+def _of_event(label: str, entry: _Entry, time: str, given: Choices, doubts: list[str]) -> list[str]:
+    """Returns the lines that make the label an event."""
+    classes = tomllib.loads(f"label = {entry.value}")["label"]
+    if not isinstance(classes, list) or len(classes) != 2 or time == label:
+        raise ValueError(
+            f"With --time_column, --label_column must tell whether each row has had the event, but "
+            f"{label} is {entry.value:.80}. Pass a column with two classes, such as 0 and 1. To combine "
+            'more classes, write a --schema with a line such as status = [["alive", "moved"], "dead"].'
+        )
+    event = classes[1] if given.classes else evident_event(label, classes)
+    reason = "the other class means censored"
+    if event is None:
+        event, reason = classes[1], f"a guess; {reason}"
+        doubts.append(
+            f"It is unknown whether {classes[0]} or {classes[1]} is the event in the column {label}. "
+            "Pass both as --class_names=CENSORED,EVENT."
+        )
+    return [
+        f"schema.event = {_quoted(event)}  # {reason}",
+        f"schema.time = {_quoted(time)}",
+        "# To choose the times at which risks are reported: schema.times = [365, 1826]",
+    ]
+
+
+def _time(table: _Table, name: str) -> _Entry:
+    bounds = _bounds(table, cells.numbers(cells.as_text(table.rows.column(name))))
+    from_zero = re.sub(r"min = [^,]*", "min = 0", bounds or _UNKNOWN_BOUNDS)
+    return _Entry(from_zero, "the time to the event, or to the end of observation")
 
 
 def _doubts_of_classes(table: _Table, name: str, codes: np.ndarray, texts: list[str]) -> list[str]:

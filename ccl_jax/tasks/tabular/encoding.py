@@ -68,8 +68,8 @@ def inputs(rows: Rows, preprocessing: Preprocessing) -> dict[str, np.ndarray]:
     return {name: array for name, array in arrays.items() if array.shape[1]}
 
 
-def targets(rows: Rows, label: Column) -> np.ndarray:
-    """Returns the class index of each row, or its number. Every row must have a label."""
+def targets(rows: Rows, label: Column, time: Column | None = None) -> np.ndarray:
+    """Returns each row's class index, number, or time and event. Every row must have its outcome."""
     if not label.categories:
         return numbers(rows, label.name).astype(np.float32)
     indices = cells.indices(rows.column(label.name), label.categories)
@@ -79,7 +79,11 @@ def targets(rows: Rows, label: Column) -> np.ndarray:
         f", which is none of the classes {', '.join(label.names)[:300]}. Correct the cell, or list "
         "all classes in --class_names or the schema when you train.",
     )
-    return indices
+    if time is None:
+        return indices
+    times = numbers(rows, time.name)
+    rows.refuse(time.name, times < 0, ", but a time cannot be negative. Correct the cell.")
+    return np.stack([times, indices], axis=1, dtype=np.float32)
 
 
 def numbers(rows: Rows, name: str) -> np.ndarray:

@@ -3,8 +3,9 @@
 experiments/results/tables/README.md tells how the constants were chosen.
 """
 
+import functools
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -12,13 +13,13 @@ import jax.numpy as jnp
 import numpy as np
 from flax import linen as nn
 
-from ccl_jax.tasks.tabular.preprocessing import Label, Penalties, Preprocessing
+from ccl_jax.tasks.tabular.preprocessing import Penalties, Preprocessing
 
 Inputs = Mapping[str, jax.Array]
 """The result of `encoding.inputs`."""
 
 LEARNING_RATE, USUAL_STEPS, HIDDEN_UNITS = 0.01, 300, 64
-INITIAL_SCALES = {"linear": 0.0, "first": 0.05, "second": 0.1, "last": 0.05}
+INITIAL_SCALES = {"linear": 0.0, "first": 0.05, "second": 0.1, "last": 0.05, "baseline": 0.0}
 
 _LARGEST_SCORE = 3.0
 _SCALE_OF_BINS = 0.7
@@ -57,7 +58,9 @@ def features(preprocessing: Preprocessing, inputs: Inputs) -> list[Features]:
         means, deviations = _scales(preprocessing)
         values = jnp.where(inputs["missing"], means, inputs["numbers"])
         largest = 1.0 if preprocessing.is_public else _LARGEST_SCORE  # The bounds score -1 and 1.
-        scores = jnp.clip((values - means) / deviations, -largest, largest)
+        scores = (values - means) / deviations
+        if preprocessing.is_public or not preprocessing.is_linear:
+            scores = jnp.clip(scores, -largest, largest)
         found.append(Features(scores, np.arange(len(numeric)), _RIDGE_OF_NUMBERS))
         if bins := [(k, *x) for k, y in enumerate(numeric) for x in itertools.pairwise(y.edges)]:
             # Each bin rises linearly between its edges (Gorishniy et al., arXiv:2203.05556).
@@ -77,6 +80,14 @@ def features(preprocessing: Preprocessing, inputs: Inputs) -> list[Features]:
     return found
 
 
+def design(preprocessing: Preprocessing, inputs: Inputs) -> jax.Array:
+    """Returns the inputs of a linear model: a constant, the `features`, and marks for "other"."""
+    columns = [kind.values for kind in features(preprocessing, inputs)]
+    if preprocessing.categorical:
+        columns.append((inputs["categories"] < 0).astype(jnp.float32))
+    return jnp.concatenate([jnp.ones_like(columns[0][:, :1]), *columns], axis=1)
+
+
 def _scales(preprocessing: Preprocessing) -> np.ndarray:
     return np.array([(x.mean, x.deviation or 1) for x in preprocessing.numeric], np.float32).T
 
@@ -93,8 +104,8 @@ class Model(nn.Module):
     """The sum of an additive model and, unless validation has rejected it, a network.
 
     The network has two hidden layers, from which a group lasso removes single columns. The model returns
-    `(hidden features, logits)`, or for regression `(hidden features, predictions)`. Without a network,
-    the features are the outputs of the linear layer.
+    `(hidden features, outputs)`. The outputs are logits, predicted numbers, or the hazards that
+    `survival` describes. Without a network, the features are the outputs of the linear layer.
     """
 
     preprocessing: Preprocessing
@@ -127,37 +138,70 @@ class Model(nn.Module):
             outputs += network[2](hidden)
         else:
             hidden = outputs
+        if fitted.survival:
+            baseline = _layer("baseline", len(fitted.survival.starts), use_bias=False)
+            outputs = outputs + baseline(jnp.ones_like(outputs))
         if train:
             penalty = fitted.gain**2 * _additive_penalty(linear, kinds, penalties) / fitted.rows
             if penalties.network is not None:
                 penalty += penalties.network * _network_penalty(network, kinds, fitted.rows)
             outputs = _with_penalty(outputs, penalty)
-        return hidden, _predictions(label, outputs)
+        return hidden, _predictions(fitted, outputs)
 
 
-class LinearModel(Model):
+class FittedModel(Model):
+    """The model of --model=linear, which Newton's method has fitted. Training does not change it."""
+
+    @nn.compact
+    def __call__(
+        self, inputs: Inputs, train: bool = False, penalties: Penalties | None = None
+    ) -> tuple[jax.Array, jax.Array]:
+        fitted = self.preprocessing
+        weights = self.param("weights", lambda _: jnp.array(fitted.weights, jnp.float32))
+        x = design(fitted, inputs)
+        outputs = jnp.matmul(x, jax.lax.stop_gradient(weights), precision="highest")
+        if fitted.survival:
+            outputs = outputs + np.zeros((1, len(fitted.survival.starts)), np.float32)
+        elif len(fitted.label.classes) > 2:
+            outputs = jnp.concatenate([jnp.zeros_like(outputs[:, :1]), outputs], axis=1)
+        return x, _predictions(fitted, outputs)
+
+
+class PrivateModel(Model):
     """The model of a private run, in which each further weight would add noise."""
 
     @nn.compact
     def __call__(
         self, inputs: Inputs, train: bool = False, penalties: Penalties | None = None
     ) -> tuple[jax.Array, jax.Array]:
-        label, kinds = self.preprocessing.label, features(self.preprocessing, inputs)
+        fitted = self.preprocessing
+        label, kinds = fitted.label, features(fitted, inputs)
         size = len(label.classes) if len(label.classes) > 2 else 1
         # Rows have a norm of about 1, so that the default clipping hardly biases the probabilities.
-        scale = len(self.preprocessing.input_names) ** -0.5
+        scale = len(fitted.input_names) ** -0.5
         x = scale * jnp.concatenate([kind.values for kind in kinds], axis=1)
         x = jnp.concatenate([x, jnp.full_like(x[:, :1], _CONSTANT_INPUT)], axis=1)
         linear = nn.Dense(size, False, kernel_init=nn.initializers.zeros, name="linear")
         # Such small inputs need a higher learning rate. The factors must not enlarge the gradient.
         factors = np.full(
-            (1, x.shape[1]), _RATE_FOR_CLASSES if label.classes else _RATE_FOR_NUMBERS
+            (1, x.shape[1]), _RATE_FOR_NUMBERS if fitted.is_regression else _RATE_FOR_CLASSES
         )
         # Adam moves all weights equally fast. Unless the constant is faster, the uncentred inputs
         # learn the prevalence of a rare class in its place, and then rank the rows badly.
         factors[0, -1] *= _RATE_OF_CONSTANT
         rest = jax.lax.stop_gradient(linear(x * (factors - 1).astype(np.float32)))
-        return x, _predictions(label, linear(x) + rest)
+        outputs = linear(x) + rest
+        if fitted.survival:
+            baseline = _layer("baseline", len(fitted.survival.starts), use_bias=False)(x[:, -1:])
+            outputs = outputs + baseline + (_RATE_FOR_CLASSES - 1) * jax.lax.stop_gradient(baseline)
+        return x, _predictions(fitted, outputs)
+
+
+def loss_of(fitted: Preprocessing) -> Callable[[Any, jax.Array], jax.Array] | None:
+    """Returns the loss of each row; None for the cross-entropy."""
+    if fitted.is_regression:
+        return functools.partial(squared_error, fitted.label.deviation)
+    return fitted.survival.loss if fitted.survival else None
 
 
 def squared_error(deviation: float, outputs: tuple[Any, Any], targets: jax.Array) -> jax.Array:
@@ -165,10 +209,10 @@ def squared_error(deviation: float, outputs: tuple[Any, Any], targets: jax.Array
     return ((outputs[1] - targets) / deviation) ** 2
 
 
-def _predictions(label: Label, outputs: jax.Array) -> jax.Array:
-    if not label.classes:
-        return label.mean + label.deviation * outputs[:, 0]
-    if outputs.shape[1] == 1:
+def _predictions(fitted: Preprocessing, outputs: jax.Array) -> jax.Array:
+    if fitted.is_regression:
+        return fitted.label.mean + fitted.label.deviation * outputs[:, 0]
+    if len(fitted.label.classes) == 2:
         return jnp.concatenate([-outputs / 2, outputs / 2], axis=1)
     return outputs
 

@@ -7,6 +7,10 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 
 from ccl_jax.tasks.tabular.schema import Column, Schema, key, with_tuples
+from ccl_jax.tasks.tabular.survival import Survival
+
+MISSING, OTHER = "(missing)", "(other)"
+"""The names of empty cells and of undeclared categories in effects and reports."""
 
 _PUBLIC_BINS = 8
 
@@ -49,7 +53,8 @@ class Label:
 
     Attributes:
       name: Its header.
-      classes: The names of the classes, in the order of the logits. It is empty for regression.
+      classes: The names of the classes, in the order of the logits. It is empty for regression, and for
+        a time to an event.
       mean: For regression, the mean of the training rows.
       deviation: For regression, their standard deviation.
     """
@@ -82,6 +87,32 @@ class Penalties(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True)
+class Effect:
+    """A coefficient of a linear model. A private run has None after `coefficient`.
+
+    Attributes:
+      column: The header of the input; "" for the intercept.
+      level: Its category; "" for the effect of one unit of a number.
+      reference: The category with which `level` is compared.
+      outcome: The class whose odds change, relative to the first class; "" without classes.
+      coefficient: The change of the prediction, of the log-odds, or of the logarithm of the hazard.
+      low: The lower limit of its 95% interval, whose upper limit is `high`.
+      error: Its standard error.
+      p_value: That of a two-sided Wald test.
+    """
+
+    column: str
+    level: str
+    reference: str
+    outcome: str
+    coefficient: float
+    low: float | None = None
+    high: float | None = None
+    error: float | None = None
+    p_value: float | None = None
+
+
+@dataclasses.dataclass(frozen=True)
 class Preprocessing:
     """Everything that turns the rows of a table into the inputs of a model.
 
@@ -98,6 +129,10 @@ class Preprocessing:
       steps: The length of training that was best on validation rows.
       gain: The factor of the additive part's outputs, which determines how fast it learns.
       has_trend: Whether the additive part continues linearly far from the mean.
+      survival: The time axis, if the label is a time to an event.
+      is_linear: Whether the model has only a slope for each number, and no penalty.
+      weights: Unless such a model is private, its fitted weights for `model.design`, by outcome.
+      effects: The same in the columns' own units, with intervals.
     """
 
     label: Label
@@ -111,9 +146,13 @@ class Preprocessing:
     steps: int | None = None
     gain: float = 1.0
     has_trend: bool = False
+    survival: Survival | None = None
+    is_linear: bool = False
+    weights: tuple[tuple[float, ...], ...] = ()
+    effects: tuple[Effect, ...] = ()
 
     @classmethod
-    def public(cls, schema: Schema) -> Self:
+    def public(cls, schema: Schema, is_linear: bool = False) -> Self:
         """Returns the preprocessing that depends on no row."""
 
         def scale(column: Column) -> tuple[float, float]:
@@ -122,12 +161,21 @@ class Preprocessing:
 
         numeric = []
         for column in (x for x in schema.inputs if not x.categories):
-            edges = tuple(np.linspace(*column.bounds, _PUBLIC_BINS + 1).tolist())
+            edges = (
+                () if is_linear else tuple(np.linspace(*column.bounds, _PUBLIC_BINS + 1).tolist())
+            )
             numeric.append(Numeric(column.name, *scale(column), edges, marks_missing=True))
-        label = Label(schema.label.name, schema.label.names)
-        if not label.classes:
+        label = Label(schema.label.name, () if schema.time else schema.label.names)
+        if not schema.label.categories:
             label = Label(label.name, (), *scale(schema.label))
-        return cls(label, tuple(numeric), categorical_of(schema), 0, schema, is_public=True)
+        survival = Survival.public(schema) if schema.time else None
+        columns = label, tuple(numeric), categorical_of(schema)
+        return cls(*columns, 0, schema, is_public=True, survival=survival, is_linear=is_linear)
+
+    @property
+    def is_regression(self) -> bool:
+        """Whether the label is a number."""
+        return not (self.label.classes or self.survival)
 
     @property
     def has_network(self) -> bool:
@@ -149,18 +197,20 @@ class Preprocessing:
         """What each weight of the model stands for. It excludes the statistics."""
         numeric = [(x.name, len(x.edges), x.marks_missing) for x in self.numeric]
         categorical = [(x.name, *map(key, x.categories)) for x in self.categorical]
-        return self.label.classes, numeric, categorical, self.is_public, self.has_network, self.gain
+        outputs = self.label.classes, self.survival and self.survival.starts
+        kind = self.is_public, self.is_linear, self.has_network, self.gain
+        return outputs, numeric, categorical, kind
 
     def follows(self, schema: Schema) -> bool:
         """Whether a file still has the schema with which a run began."""
         if not self.is_public:
             return schema == self.schema
-        public = self.public(schema)  # Earlier runs have stored only this result of their schema.
-        return (public.layout, public.numeric, public.label) == (
-            self.layout,
-            self.numeric,
-            self.label,
+        # Earlier runs have stored only this result of their schema.
+        now, before = (
+            (x.layout, x.numeric, x.label, x.survival)
+            for x in (self.public(schema, self.is_linear), self)
         )
+        return now == before
 
     def to_json(self) -> dict[str, Any]:
         """Returns the value as dictionaries, sequences, strings and numbers."""
@@ -176,6 +226,8 @@ class Preprocessing:
         if "schema" in fields:
             fields["schema"] = Schema.from_json(fields["schema"])
             fields["penalties"] = Penalties(*fields["penalties"])
+            fields["survival"] = Survival(**x) if (x := fields.get("survival")) else None
+            fields["effects"] = tuple(Effect(**x) for x in fields.get("effects", ()))
             return cls(label, numeric, categorical, **fields)
         # Up to format 11, no schema was stored, and a column could have any other categories.
         is_public = fields.get("has_schema", False)
@@ -183,8 +235,9 @@ class Preprocessing:
             Column(x.name, bounds=(x.edges[0], x.edges[-1])) if is_public else Column(x.name)
             for x in numeric
         ]
-        for x in categorical:
-            inputs.append(Column(x.name, tuple((y,) for y in x.categories if y), others=1))
+        for column in categorical:
+            names = tuple((name,) for name in column.categories if name)
+            inputs.append(Column(column.name, names, others=1))
         schema = Schema(label.column, tuple(inputs))
         return cls(
             label, numeric, categorical, fields["rows"], schema, fields["identifier"], is_public

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -21,11 +21,18 @@ MISSING = ("", "na", "n/a", "n.a.", "#n/a", "<na>", "nan", "null", "?", ".", "-"
 LARGEST = 1e18
 """The square of a larger number would overflow float32."""
 
+FEWEST_PATIENTS = 5
+"""Drafts and reports show no value or count of fewer patients."""
+
 _SETTINGS = {
-    **dict.fromkeys(("label", "patient", "site", "encoding"), str),
+    **dict.fromkeys(("label", "time", "patient", "site", "encoding"), str),
     **dict.fromkeys(("drafted", "reviewed"), bool),
-    "missing": list,
+    **dict.fromkeys(("missing", "times"), list),
+    "event": str | int,
 }
+# The classes of which the second one is the event without a declaration.
+_NO_AND_YES = (("0", "1"), ("no", "yes"), ("false", "true"))
+_MOST_TIMES = 10
 _OF_NUMBERS = {"min": int | float, "max": int | float, "missing": list, "differs_by_site": bool}
 _OF_CATEGORIES = {"categories": list, "missing": list, "others": int | float}
 
@@ -79,6 +86,9 @@ class Schema:
       missing: Further words for a missing value in any column.
       drafted: Whether it was computed from rows.
       reviewed: Whether a person has written or checked it.
+      time: The time to the event or to the end of observation, if the label is an event. Its classes
+        then mean "censored" and "event", in this order.
+      times: The times at which the model gives risks by default.
     """
 
     label: Column
@@ -89,11 +99,18 @@ class Schema:
     missing: tuple[str, ...] = ()
     drafted: bool = False
     reviewed: bool = True
+    time: Column | None = None
+    times: tuple[float, ...] = ()
+
+    @property
+    def outcome(self) -> tuple[Column, ...]:
+        """The label and any time. A row needs a value of each for training and for scores."""
+        return (self.label,) if self.time is None else (self.label, self.time)
 
     @functools.cached_property
     def columns(self) -> dict[str, Column]:
-        """The label and the inputs, by the `key` of their headers."""
-        return {key(column.name): column for column in (self.label, *self.inputs)}
+        """The outcome and the inputs, by the `key` of their headers."""
+        return {key(column.name): column for column in (*self.outcome, *self.inputs)}
 
     def words_for_missing(self, column: Column) -> frozenset[str]:
         """Returns the keys of a column's missing values. A category is never among them."""
@@ -104,7 +121,8 @@ class Schema:
     def from_json(cls, stored: Mapping[str, Any]) -> Self:
         """The inverse of `dataclasses.asdict`."""
         label, *inputs = (Column(**with_tuples(x)) for x in (stored["label"], *stored["inputs"]))
-        return cls(**with_tuples(stored) | {"label": label, "inputs": tuple(inputs)})
+        time = Column(**with_tuples(stored["time"])) if stored.get("time") else None
+        return cls(**with_tuples(stored) | {"label": label, "inputs": tuple(inputs), "time": time})
 
 
 def with_tuples(stored: Any) -> Any:
@@ -114,16 +132,18 @@ def with_tuples(stored: Any) -> Any:
     return tuple(map(with_tuples, stored)) if isinstance(stored, list | tuple) else stored
 
 
-def read(path: Path, label: str | None) -> Schema:
-    """Reads a file. `label` is the value of `--label_column`."""
+def read(path: Path, label: str | None, time: str | None = None) -> Schema:
+    """Reads a file. `label` and `time` are the values of `--label_column` and `--time_column`."""
     try:
         entries = limits.parse_toml(limits.read_settings(path.expanduser()))
     except (OSError, ValueError) as error:
         raise ValueError(f"The schema {path} cannot be read ({error}). {EXAMPLE}") from None
-    return of(entries, label, str(path))
+    return of(entries, label, str(path), time)
 
 
-def of(entries: Mapping[str, Any], label: str | None, source: str) -> Schema:
+def of(
+    entries: Mapping[str, Any], label: str | None, source: str, time: str | None = None
+) -> Schema:
     """Checks the parsed TOML of a schema. The order of the columns does not affect the result."""
     entries, settings = dict(entries), {}
     match entries.get("schema"):
@@ -157,7 +177,58 @@ def of(entries: Mapping[str, Any], label: str | None, source: str) -> Schema:
         ) from None
     settings["missing"] = _texts(f"schema.missing in {source}", settings.get("missing", []))
     settings.setdefault("reviewed", not settings.get("drafted"))
-    return Schema(columns.pop(key(declared)), tuple(columns.values()), **settings)
+    outcome = columns.pop(key(declared))
+    if time is not None and key(time) != key(settings.setdefault("time", time)):
+        raise ValueError(
+            f"{source} has the time {settings['time']}, not {time}. Remove --time_column."
+        )
+    if "time" in settings:
+        outcome = _with_event_last(source, outcome, settings.pop("event", None))
+        settings["time"] = _take_time(source, settings["time"], columns)
+        settings["times"] = _times(source, settings.get("times", []))
+    elif settings.keys() & {"event", "times"}:
+        raise ValueError(f'{source} names no time. Add a line such as schema.time = "days".')
+    return Schema(outcome, tuple(columns.values()), **settings)
+
+
+def evident_event(label: str, classes: Sequence[str]) -> str | None:
+    """Returns the class that means an event, unless only the user can know it."""
+    is_evident = tuple(sorted(map(key, classes))) in _NO_AND_YES and "cens" not in key(label)
+    return max(classes, key=key) if is_evident else None
+
+
+def _with_event_last(source: str, label: Column, event: str | int | None) -> Column:
+    if len(label.categories) != 2:
+        raise ValueError(
+            f"With a time, the label {label.name} in {source} needs two classes, for censored rows and "
+            'for events. List them, and combine any others as in [["alive", "moved"], "dead"].'
+        )
+    event = evident_event(label.name, label.names) if event is None else str(event)
+    matches = [x for x in label.categories if event is not None and key(event) in map(key, x)]
+    if len(matches) != 1:
+        raise ValueError(
+            f"{source} does not declare which of the classes {' and '.join(label.names)} is the event. "
+            f'Write a line such as schema.event = "{label.names[1]}".'
+        )
+    categories = sorted(label.categories, key=lambda x: x in matches)
+    return dataclasses.replace(label, categories=tuple(categories))
+
+
+def _take_time(source: str, name: str, columns: dict[str, Column]) -> Column:
+    """Removes the time from the inputs."""
+    time = columns.pop(key(name), None)
+    if time is None or time.categories or time.bounds[1] <= 0 or not columns:
+        raise ValueError(
+            f"{source} must list the label, the time {name} with bounds such as "
+            "{ min = 0, max = 3650 }, and at least one input, as different columns."
+        )
+    return time
+
+
+def _times(source: str, times: list[Any]) -> tuple[float, ...]:
+    if len(times) > _MOST_TIMES or not all(type(x) in (int, float) for x in times):
+        raise ValueError(f"schema.times in {source} is {times}. List up to {_MOST_TIMES} numbers.")
+    return tuple(map(float, times))
 
 
 def _column(subject: str, name: str, entry: Any) -> Column:

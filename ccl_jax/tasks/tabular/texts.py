@@ -14,7 +14,7 @@ from ccl_jax.tasks._reading import Site
 from ccl_jax.tasks.tabular import _copies, _examples, _sites, cells, checks, draft, encoding, files
 from ccl_jax.tasks.tabular.files import Rows
 from ccl_jax.tasks.tabular.preprocessing import Label
-from ccl_jax.tasks.tabular.schema import MISSING, key
+from ccl_jax.tasks.tabular.schema import FEWEST_PATIENTS, MISSING, key
 
 
 class Columns(NamedTuple):
@@ -64,7 +64,7 @@ def read(
     groups = patients.groups(rows, of_row)
     clients, label, group = np.array(names)[of_row], None, None
     if columns.label is not None:
-        fewest = 1 if len(names) == place.sites == 1 else draft.FEWEST_PATIENTS
+        fewest = 1 if len(names) == place.sites == 1 else FEWEST_PATIENTS
         classes = classes or _classes(rows, columns.label, of_row, fewest, place, total)
         label = Label(columns.label, classes)
         notes.append(f"The classes are {checks.listed(list(filter(None, classes)))}.")

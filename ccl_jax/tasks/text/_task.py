@@ -83,7 +83,9 @@ def learning_rate(train: str, is_adaptive: bool) -> float:
 class _Text(Task):
     """`Task` documents the methods."""
 
-    def for_labels(self, regression: bool | None, label_column: str | None) -> Task:
+    def for_labels(
+        self, regression: bool | None, label_column: str | None, time_column: str | None
+    ) -> Task:
         if label_column is not None:
             return self
         metrics = (Metric("loss", higher_is_better=False, unit="nats"),)
@@ -97,7 +99,7 @@ class _Text(Task):
         stored = preprocessing["label"]
         label = Label(stored["name"], tuple(stored["classes"])) if stored else None
         setup = Setup(**{**preprocessing, "label": label})
-        task = self.for_labels(None, label.name if label else None)
+        task = self.for_labels(None, label.name if label else None, None)
         return dataclasses.replace(task, model=setup)
 
     def for_model(self, model: str, train: str) -> Task:

@@ -8,9 +8,9 @@ import shutil
 import numpy as np
 import pytest
 
+from ccl_jax._core import csv_rows
 from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.folders import Ambiguous, Layout
-from experiments._support import csv_files
 from tests.data import dicom_files
 from tests.data.sets import exports
 from tests.data.sets.exports import CLASSES, PIXELS, touch
@@ -39,7 +39,7 @@ def scan(path, patient="", **fields):
 def save(manifest, path, edit=None):
     """Writes a manifest. With `edit`, changes its rows and saves it as a German spreadsheet does."""
     with path.open("w", encoding="utf-8", newline="") as file:
-        csv_files.write_rows(file, folders.as_rows(manifest))
+        csv_rows.write(file, folders.as_rows(manifest))
     if edit:
         rows = list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
         edit(rows)

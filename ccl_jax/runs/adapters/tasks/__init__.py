@@ -6,6 +6,7 @@ _checks                   draws the initial model, and checks it against the dat
 _clients, _privacy        the partition by clients, and the words of a privacy statement
 _earlier_model            the rules for the setting `init_from`
 _predictor, scoring       predictions, and the scores of a stored run
+table_report              report.html and effects.csv of a run on a table
 """
 
 from ccl_jax.runs.adapters.tasks._clients import agent_by_client

@@ -1,8 +1,10 @@
 """Applies the trained models of a run of a task."""
 
+import copy
+import dataclasses
 import functools
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -23,7 +25,7 @@ from ccl_jax.training.scorer import Variables
 
 PyTree = Any
 
-_ROWS_AT_ONCE = 8192
+_FEW_ROWS_AT_ONCE, _ROWS_AT_ONCE = 256, 8192
 
 
 class TaskPredictor(Predictor):
@@ -135,11 +137,7 @@ class TaskPredictor(Predictor):
         is_usable = np.ones(len(rows), bool)
         if self.table is not None:
             inputs, notes = new_rows.inputs(rows, self.table, check_scale)
-            pieces = []
-            for start in range(0, len(rows), _ROWS_AT_ONCE):
-                batch = {name: x[start : start + _ROWS_AT_ONCE] for name, x in inputs.items()}
-                pieces.append(self.predict(run, batch, agent, check_scale=True)[1])
-            found = np.concatenate(pieces)
+            found = self.on_tables(run, agent)(inputs)
         else:
             is_usable = np.all([cells.is_filled(rows.column(x)) for x in self.column_names], axis=0)
             names = " or ".join(self.column_names)
@@ -156,6 +154,35 @@ class TaskPredictor(Predictor):
         outputs = np.full((len(rows), *found.shape[1:]), np.nan, found.dtype)
         outputs[is_usable] = found
         return outputs, notes
+
+    def on_tables(self, run: LoadedRun, agent: int | None) -> Callable[[PyTree], np.ndarray]:
+        """Returns one model of a run as a function of a table's encoded inputs."""
+        variables = self.split(run.variables(agent))
+
+        def apply(inputs: PyTree) -> np.ndarray:
+            with preparation.as_in_training(run.config):
+                return self.outputs_in_pieces(variables, inputs)
+
+        return apply
+
+    def outputs_in_pieces(self, variables: Variables, inputs: PyTree) -> np.ndarray:
+        """Applies the model of a table to any number of encoded rows, with few compilations."""
+        count, pieces = len(jax.tree.leaves(inputs)[0]), []
+        size = _FEW_ROWS_AT_ONCE if count <= _ROWS_AT_ONCE else _ROWS_AT_ONCE
+        for start in range(0, count, size):
+            rows = np.arange(start, start + size) % count
+            pieces.append(
+                self._forward(variables, {name: x[rows] for name, x in inputs.items()})[1]
+            )
+        return np.concatenate(pieces)[:count]
+
+    def at_times(self, times: Sequence[float]) -> Predictor:
+        if self.table is None or self.table.survival is None:
+            return super().at_times(times)
+        table = dataclasses.replace(self.table, survival=self.table.survival.at(times))
+        changed = copy.copy(self)
+        changed.model = self.model.clone(preprocessing=table)
+        return changed
 
     def _of_texts(
         self, run: LoadedRun, rows: Any, agent: int | None
@@ -186,6 +213,8 @@ class TaskPredictor(Predictor):
             outputs, notes = self.table_outputs(run, rows, agent, check_scale)
             for note in notes:
                 messages.warn(note)
+            if self.table is not None and self.table.survival is not None:
+                return self.table.survival.risks(outputs)
             has_classes = self.label and self.label.classes
             return np.asarray(jax.nn.softmax(outputs)) if has_classes else outputs
         is_dictionary = isinstance(inputs, Mapping)

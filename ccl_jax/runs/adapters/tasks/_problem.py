@@ -3,7 +3,7 @@
 import copy
 import dataclasses
 import functools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -17,7 +17,14 @@ from ccl_jax.data.examples import Examples
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import hosts
 from ccl_jax.models import pretrained
-from ccl_jax.runs.adapters.tasks import _checks, _clients, _earlier_model, _privacy, reading
+from ccl_jax.runs.adapters.tasks import (
+    _checks,
+    _clients,
+    _earlier_model,
+    _privacy,
+    reading,
+    table_report,
+)
 from ccl_jax.runs.adapters.tasks._predictor import TaskPredictor
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import BY_CLIENT, TASK, Config
@@ -33,6 +40,7 @@ from ccl_jax.training.known_problems import Choices
 from ccl_jax.training.library import step_parts
 from ccl_jax.training.library.parameters import Layout
 from ccl_jax.training.library.step_parts import StepParts
+from ccl_jax.training.progress import Row
 from ccl_jax.training.scorer import Variables
 
 PyTree = Any
@@ -53,7 +61,7 @@ class TaskProblem(Problem):
     dataset: TaskDataset
 
     def __init__(self, request: Request, dataset: TaskDataset) -> None:
-        self.config = config = request.config.replace(regression=dataset.regression)
+        self.config = config = request.config.replace(**dataset.label_settings)
         self._request, self._warnings = request, list[str]()
         dataset = dataclasses.replace(dataset, model=(config.model, config.train))
         self.task = task = dataset.task
@@ -102,9 +110,7 @@ class TaskProblem(Problem):
 
     @classmethod
     def loss_of(cls, config: Config) -> LossFn | None:
-        return (
-            tasks.get(config.data_name).for_labels(config.regression, config.label_column).loss_fn
-        )
+        return config.task_for_labels().loss_fn
 
     @classmethod
     def fine_tuning_rate(cls, config: Config) -> float:
@@ -292,6 +298,8 @@ class TaskProblem(Problem):
         return f"{self.subject}, {size}"
 
     def warnings(self, run: Run) -> list[str]:
+        if self.config.is_fitted_exactly and self.config.epochs > 1:
+            return ["--model=linear is fitted exactly, so --epochs does not change it."]
         if not self.config.init_from:
             return self._warnings
         return [*self._warnings, _earlier_model.describe(self._request, self.task)]
@@ -325,6 +333,11 @@ class TaskProblem(Problem):
         is_written = self._is_resumed and frozen_file.checksums(run.directory)
         if run.is_saved and not is_written:
             frozen_file.write(run.directory, self.learner.frozen, identity)
+
+    def report(self, run: Run, rows: Sequence[Row], variables: dict[str, PyTree]) -> None:
+        if self.dataset.is_table and run.is_saved and hosts.is_first():
+            mean = jax.tree.map(lambda x: x.mean(axis=0), jax.device_get(variables))
+            table_report.of_simulation(run, self.predictor.split(mean))
 
     def summary_entries(self) -> dict[str, Any]:
         return {"task": self.task.name, "metrics": [x.to_json() for x in self.task.metrics]}

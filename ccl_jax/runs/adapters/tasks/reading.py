@@ -22,7 +22,7 @@ def read(config: Config, site: tasks.Site = tasks.Site()) -> tasks.TaskDataset: 
     if config.task == tasks.tabular.NAME and site.name is None:
         building.request_devices(config)  # Its trial models start JAX.
     task, shows_progress = tasks.get(config.data_name), config.progress and not config.quiet
-    settings = {name: getattr(config, name) for name in (*tasks.SETTINGS, *tasks.TEXT_SETTINGS)}
+    settings = {name: getattr(config, name) for name in (*tasks.SETTINGS, *tasks.BUILT_IN_SETTINGS)}
     files = (config.data_dir, config.download, config.mirror)
     return tasks.load(task, *files, shows_progress, site, **settings)
 
@@ -64,7 +64,7 @@ def read_again(files: RunDirectory, config: Config) -> tasks.TaskDataset:
 
 def with_choices(config: Config, dataset: tasks.TaskDataset, given: Collection[str]) -> Config:
     """Returns the settings of a command, with those that the task chooses for its data."""
-    config = config.replace(regression=dataset.regression)
+    config = config.replace(**dataset.label_settings)
     if (length := dataset.task.length) is None or "epochs" in given:
         return config
     return config.replace(epochs=max(length.epochs, config.warmup_epochs))
