@@ -68,7 +68,7 @@ NOT_DRAWN = {
     *("site_column", "class_names", "regression", "skip", "train", "init_from", "compile_cache"),
     *("coordinator", "num_processes", "process_id", "distributed", "join_seconds"),
     *("verify_checksums", "workers", "max_unreadable", "download", "schema"),
-    *("text_column", "prompt_column", "max_length"),
+    *("time_column", "text_column", "prompt_column", "max_length"),
     # They make several runs, or a run that is meant to be unrepeatable.
     *("seeds", "dp_secret"),
     # It needs privacy and masked sums, which a draw would almost never combine.

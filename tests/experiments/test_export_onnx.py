@@ -20,7 +20,7 @@ from ccl_jax.models.resnet import ResNet
 from ccl_jax.models.vit import ViT
 from experiments import export, shown
 from experiments._support import onnx_export
-from tests.support import hospital_table, saved_run
+from tests.support import hospital_table, reports, saved_run
 from tests.support.tiny import drawn, drawn_variables
 
 pytest.importorskip("jax2onnx")
@@ -189,6 +189,23 @@ def test_a_table_is_predicted_from_its_raw_columns(label, tmp_path, capsys):
     assert columns.keys() == {"age", "chol", "ward", "ill"} - {label}
     (found,) = session.run(["probabilities" if label == "ill" else "prediction"], columns)
     np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.parametrize("model", [{}, {"model": "linear"}], ids=["default", "linear"])
+def test_a_time_to_an_event_is_exported_as_risks_at_chosen_times(model, tmp_path):
+    (rows := reports.gbsg()[:240]).to_csv(tmp_path / "t.csv", index=False)
+    data = {"data_dir": str(tmp_path / "t.csv"), "label_column": "relapse", "time_column": "days"}
+    config = ccl_jax.Config(task="tabular", agents=2, devices=1, **data, **model)
+    run = ccl_jax.train(
+        config.replace(workdir=str(tmp_path / "run"), quiet=True, figures=False)
+    ).run
+    flags = [f"--run={run.directory}", "--format=onnx", "--times=365,730"]
+    assert export.main(["export", *flags]) == 0
+    session = onnxruntime.InferenceSession(run.directory / "export/consensus.onnx")
+    assert session.get_modelmeta().custom_metadata_map["times"] == "[365.0, 730.0]"
+    feeds = {name: rows[name].to_numpy(np.float32) for name in reports.NUMBERS}
+    (risks,) = session.run(["risks"], feeds | {"size": rows["size"].to_numpy(object)})
+    np.testing.assert_allclose(risks, run.at_times([365, 730]).predict(rows), atol=1e-5)
 
 
 def test_a_table_is_exported_with_the_spellings_of_its_schema(tmp_path):

@@ -11,7 +11,7 @@ from ccl_jax.devices import hosts
 from ccl_jax.runs.adapters.tasks import table_report
 from ccl_jax.runs.preparation import Run
 from ccl_jax.runs.storage import formats
-from ccl_jax.sites.driver import ledger
+from ccl_jax.sites.driver import ledger, outcomes
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.joint_run.sums import Sums
 from ccl_jax.sites.tasks._disclosure import TaskMessages
@@ -34,6 +34,8 @@ def write(
         numbers = itertools.count(1)
 
         def total(values: Any) -> Any:
+            if connection.min_sites is not None:  # These sites wait for no other without a limit.
+                outcomes.of(connection).absent = frozenset(connection.others)
             label = f"report-{run.steps}-{next(numbers)}"
             return sums.total(values, label, messages.of_report())
 
