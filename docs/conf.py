@@ -54,6 +54,7 @@ SECTIONS = {
             "library",
             "tasks",
             "tables",
+            "table_results",
             "text",
             "running",
             "scaling",

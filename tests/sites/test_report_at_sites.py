@@ -69,7 +69,7 @@ def test_every_number_is_that_of_the_pooled_rows(run_sites, tmp_path, monkeypatc
     # A finished site repeats its report from the stored sums, without the others.
     monkeypatch.setattr(summing, "_compute", None)
     (tmp_path / "east/report.html").unlink()
-    run_sites("--model=linear", "--trust_peers", running=["east"])
+    run_sites("--model=linear", "--trust_peers", "--figures", running=["east"])
     page = reports.Page(tmp_path / "east/report.html").sections
     assert page["Scores"] == pages[0]["Scores"]
     assert page["Effects"][0].startswith("data:image/svg+xml")

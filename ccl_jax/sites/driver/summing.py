@@ -127,7 +127,10 @@ def total(
         # The run of a command verifies the data itself, and its sums may contain noise.
         if not (has_same_sizes if summands.prepares_run else stored.digest == own.digest):
             raise refusal.at_this_site() if refusal else own.changed(source)
-        log.note(f"Using the sum {label!r} that {source}.")
+        # A command repeats dozens of sums, which its user has never named.
+        (log.write if summands.prepares_run else log.note)(
+            f"Using the sum {label!r} that {source}."
+        )
     connection = dataclasses.replace(
         connection, secure_sums=any(content.is_masked for content in disclosure.contents)
     )

@@ -109,7 +109,8 @@ class Survival:
     def risks(self, outputs: Any) -> Any:
         """Returns `[rows, times]`, the probability of an event by each of the default times."""
         xp = outputs.__array_namespace__()
-        return 1 - xp.exp(-xp.exp(outputs) @ self.expected_events(np.array(self.times, "f")).T)
+        expected = self.expected_events(np.array(self.times, np.float32))
+        return 1 - xp.exp(-xp.exp(xp.minimum(outputs, 50)) @ expected.T)
 
 
 def c_index(outputs: tuple[Any, Any], targets: np.ndarray) -> float:

@@ -10,6 +10,7 @@ from scipy import special
 from ccl_jax.tasks.tabular import histograms, newton
 from ccl_jax.tasks.tabular.histograms import Pool
 from ccl_jax.tasks.tabular.preprocessing import Preprocessing
+from ccl_jax.tasks.tabular.report import _patients, scores
 from ccl_jax.tasks.tabular.report.scores import Predictions, Score
 from ccl_jax.tasks.tabular.schema import FEWEST_PATIENTS
 from ccl_jax.training import class_metrics
@@ -45,7 +46,7 @@ def of(fitted: Preprocessing, found: Predictions, pool: Pool) -> dict[str, Curve
     label, outputs, targets = fitted.label, found.outputs.astype(float), found.targets
     if fitted.is_regression:
         return {label.name: _of_numbers(fitted, found, pool)}
-    curves = {}
+    curves: dict[str, Curves | None] = {}
     if fitted.survival and fitted.schema.time:
         slope = _slope_of_hazards(found, pool)
         for time, risks in zip(
@@ -57,8 +58,12 @@ def of(fitted: Preprocessing, found: Predictions, pool: Pool) -> dict[str, Curve
             curves[name] = _of_risks(name, outputs[:, 0], risks, outcomes, slope, pool)
         return curves
     log_odds = class_metrics.log_odds(outputs)
+    is_hidden = _patients.hidden(scores.count_patients(found, pool))
     for k in [1] if len(label.classes) == 2 else range(len(label.classes)):
         name, is_class = f"{label.name} = {label.classes[k]}", targets == k
+        if is_hidden[k]:  # The curves would show the size of the class.
+            curves[name] = None
+            continue
         likelihood = newton.of_classes(_with_constant(log_odds[:, k]), is_class.astype(int), 2)
         slope = _slope(likelihood, 1, found, pool)
         outcomes = _Outcomes((~is_class).astype(int), is_class, 1)

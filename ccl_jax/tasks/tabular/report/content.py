@@ -77,10 +77,7 @@ def compute(
     elif is_enough:
         curves = _curves.of(fitted, found, pool)
     for name in (name for name, x in curves.items() if x is None):
-        omitted.append(
-            f"There are no curves for {name}, because fewer than {FEWEST_PATIENTS} rows have this "
-            "outcome or lack it."
-        )
+        omitted.append(f"There are no curves for {name}, because they would reveal a small count.")
     if not is_enough:
         omitted.append("There are no scores or curves, because the patients or events are too few.")
 
