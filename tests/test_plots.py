@@ -89,6 +89,16 @@ def test_rows_without_epochs_show_percent_against_steps(tmp_path, drawn):
     assert matplotlib.image.imread(path).std() > 0
 
 
+def test_agents_that_share_a_model_get_one_panel(tmp_path, drawn):
+    plots.accuracy_curves({"exact": [row(1, *[0.5] * 4), row(2, *[0.6] * 4)]}, tmp_path / "a.png")
+    assert [axes.get_title() for axes in drawn[0].axes] == ["the model that all agents share"]
+
+
+def test_agents_can_have_the_names_of_their_hospitals(tmp_path, drawn):
+    plots.class_bubbles(np.eye(2, dtype=int), tmp_path / "a.png", agent_names=["Bern", "$Graz$"])
+    assert [x.get_text() for x in drawn[0].axes[0].get_xticklabels()] == ["Bern", r"\$Graz\$"]
+
+
 def test_more_runs_than_colours_and_none_evaluated(tmp_path, drawn):
     some = {str(k): [row(1, *[0.5] * 4)] for k in range(31)}
     plots.accuracy_curves(some | {"none": [{"step": 1}]}, tmp_path / "many.pdf")
@@ -99,10 +109,10 @@ def test_more_runs_than_colours_and_none_evaluated(tmp_path, drawn):
     # Beside the curves, and all of it within the picture.
     (legend,) = many.legends
     box = legend.get_window_extent()
-    assert box.x0 > many.axes[1].get_window_extent().x1 and box.y0 >= 0
+    assert box.x0 > many.axes[-1].get_window_extent().x1 and box.y0 >= 0
     named = [text.get_text() for text in legend.get_texts()]
     assert named == [*some, "none (no evaluation)"]
-    assert none.axes[1].lines[0].get_label() == "none (no evaluation)"
+    assert none.axes[-1].lines[0].get_label() == "none (no evaluation)"
     assert (tmp_path / "many.pdf").read_bytes().startswith(b"%PDF")
     assert b"<svg" in (tmp_path / "none.svg").read_bytes()
 

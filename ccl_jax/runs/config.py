@@ -234,9 +234,14 @@ class Config(
             raise ValueError(
                 "A private run must not take its classes from the data. List them in --class_names."
             )
-        if (self.regression or self.time_column) and self.class_weights:
+        if self.regression or self.time_column:
             kind = "A regression" if self.regression else "A time to an event"
-            raise ValueError(f"{kind} has no classes to weight. Remove --class_weights.")
+            if self.class_weights:
+                raise ValueError(f"{kind} has no classes to weight. Remove --class_weights.")
+            if self.lambda_d:
+                raise ValueError(
+                    f"{kind} has no classes, which CCL's data-variant loss needs. Remove --lambda_d."
+                )
         if self.dp_epsilon is not None and self.task == tabular.NAME and self.schema is None:
             raise ValueError(
                 "--dp_epsilon needs public bounds and categories for a table, because those of its rows "

@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import functools
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -50,6 +50,7 @@ class TaskDataset:
       regression: See `PreparedData`; None for other tasks.
       time_column: See `PreparedData`.
       draft: See `PreparedData`.
+      test_rows: See `PreparedData`.
       is_public: See `PreparedData`.
       group: See `PreparedData`.
       model: The arguments of `Task.for_model`, which a run sets.
@@ -72,6 +73,7 @@ class TaskDataset:
     regression: bool | None = None
     time_column: str | None = None
     draft: str | None = None
+    test_rows: Sequence[tuple[str, int]] = ()
     is_public: bool = False
     group: str | None = None
     model: tuple[str, str] = ("", "")

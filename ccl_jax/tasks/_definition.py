@@ -100,6 +100,7 @@ class PreparedData(TaskData):
       regression: The value of the setting of this name that suits the labels, and so is `time_column`.
       notes: Remarks for the user.
       draft: The schema that the task has drafted, in TOML. A run stores it.
+      test_rows: The file and the row of each test example. A run stores them.
       is_public: Whether the preprocessing is public, because it depends on no example.
       group: If it is public, the rows that form a group, in words; None if each row is a group.
       contents: The result of `copies.find` for `train` and any `test`, judged by the rows of the table.
@@ -110,6 +111,7 @@ class PreparedData(TaskData):
     time_column: str | None = None
     notes: tuple[str, ...]
     draft: str | None = None
+    test_rows: Sequence[tuple[str, int]] = ()
     is_public: bool = False
     group: str | None = None
     contents: Sequence[np.ndarray] = ()

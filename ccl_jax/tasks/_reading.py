@@ -117,15 +117,8 @@ def load(
         raise ValueError(f"task {task.name}: {error}") from error
     if isinstance(data, PreparedData):  # Its preprocessing has all that is needed of its sums.
         sums.clear()
-        names = (
-            "preprocessing",
-            "regression",
-            "time_column",
-            "notes",
-            "draft",
-            "is_public",
-            "group",
-        )
+        names = ["preprocessing", "regression", "time_column", "notes", "draft", "test_rows"]
+        names += ["is_public", "group"]
         dataset = dataclasses.replace(dataset, **{name: getattr(data, name) for name in names})
         if data.is_public:  # The examples are raw, so they do not show a change of the bounds.
             text = dataset.checksum + json.dumps(data.preprocessing, sort_keys=True)

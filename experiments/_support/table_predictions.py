@@ -9,8 +9,7 @@ from scipy import special
 
 from ccl_jax.runs.loaded_run import LoadedRun
 from ccl_jax.runs.summary import number_format, text_table
-from ccl_jax.tasks import profile
-from ccl_jax.tasks.tabular import cells, checks, encoding, new_rows
+from ccl_jax.tasks.tabular import cells, encoding, new_rows
 from ccl_jax.tasks.tabular.files import Rows
 from ccl_jax.tasks.tabular.histograms import Pool
 from ccl_jax.tasks.tabular.report import content, page, scores
@@ -37,9 +36,8 @@ def predict(
     is_scored = is_labelled & ~is_empty
     if label and is_scored.any():
         scored = rows.select(is_scored)
-        if schema.time is not None:
-            fix = profile.OVERRIDE if check_scale else None
-            notes += checks.check(scored, [schema.time], scored.origins[:, 0], fix, clips=False)
+        if run.table is not None:
+            notes += new_rows.check_times(scored, run.table, check_scale)
         groups = new_rows.groups(scored, schema, run.config.group_column)
         targets = encoding.targets(scored, *schema.outcome)
         found = scores.Predictions(outputs[is_scored], targets, groups)

@@ -9,11 +9,16 @@ import pytest
 import ccl_jax
 from ccl_jax.runs import api
 from ccl_jax.sites.driver import summing
+from ccl_jax.sites.joint_run.sums import Sums
 from experiments import predict
 from tests.support import real_sites, reports
 from tests.support.reports import SITES
 
 POOLED = ("Patients", "Scores", "Calibration and discrimination", "Effects")
+
+
+class Killed(Exception):
+    pass
 
 
 @pytest.fixture
@@ -23,24 +28,41 @@ def run_sites(tmp_path, one_device, quick_redial):
         rows.drop(columns="site").to_csv(data / f"{name}.csv", index=False)
     (tmp_path / "schema.toml").write_text(reports.SCHEMA)
 
+    def run_and_restart(flags):
+        try:
+            real_sites.run_site(flags)
+        except Killed:
+            real_sites.forget_calls(tmp_path / "sites.toml", "north")
+            real_sites.run_site(flags)
+
     def run_sites(*flags, names=SITES, running=None):
         if not (tmp_path / "sites.toml").exists():
             real_sites.write_site_file(tmp_path, names)
         common = ["--task=tabular", f"--schema={tmp_path}/schema.toml", "--noalone", *flags]
         common.append(f"--sites={tmp_path}/sites.toml")
-        real_sites.run_in_threads(
+        real_sites.map_in_threads(
+            run_and_restart,
             [
                 [*common, f"--name={x}", f"--data_dir={data / x}.csv", f"--workdir={tmp_path / x}"]
                 for x in running or names
-            ]
+            ],
         )
 
     return run_sites
 
 
 def test_every_number_is_that_of_the_pooled_rows(run_sites, tmp_path, monkeypatch, capsys):
+    total, kills = Sums.total, [Killed]
+
+    def kill_once(sums, values, label, *others):
+        if label == "report-1-4" and sums.messages.config.workdir.endswith("north") and kills:
+            raise kills.pop()
+        return total(sums, values, label, *others)
+
+    monkeypatch.setattr(Sums, "total", kill_once)
     # Matplotlib's settings are global, so only a single site can draw in this process.
     run_sites("--model=linear", "--trust_peers", "--nofigures")
+    assert not kills
     stored = [json.loads((tmp_path / x / "report.json").read_text()) for x in SITES]
     assert all(x == stored[0] for x in stored)
     pages = [reports.Page(tmp_path / x / "report.html").sections for x in SITES]

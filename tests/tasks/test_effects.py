@@ -46,8 +46,8 @@ def test_coefficients_and_intervals(label, kind, each, tmp_path):
 def test_a_run_with_three_classes_predicts_as_statsmodels_does(tmp_path):
     path = saved(visits("three"), tmp_path / "t.csv")
     config = settings(path, model="linear", workdir=str(tmp_path / "run"))
-    run, (dataset, _) = ccl_jax.train(config).run, read(path, model="linear")
-    train = reports.as_frame(dataset, dataset.train)
+    run = ccl_jax.train(config).run
+    train = pd.read_csv(path).drop(index=pd.read_csv(tmp_path / "run/test_rows.csv").row - 2)
     found = smf.mnlogit(FORMULA, train).fit()
     np.testing.assert_allclose(run.predict(train), found.predict(train), atol=1e-5)
     effects = pd.read_csv(tmp_path / "run/effects.csv")

@@ -2,12 +2,13 @@
 
 import tomllib
 
+import jax
 import numpy as np
 import pytest
 from scipy import stats
 
 import ccl_jax
-from ccl_jax.tasks.tabular import schema, survival
+from ccl_jax.tasks.tabular import new_rows, schema, survival
 from tests.support import reports
 from tests.tasks.test_tabular import read, saved, settings
 
@@ -21,6 +22,28 @@ def test_with_one_rate_the_loss_is_that_of_an_exponential_distribution():
     expected = np.where(targets[:, 1], truth.logpdf(targets[:, 0]), truth.logsf(targets[:, 0]))
     np.testing.assert_allclose(axis.loss((None, outputs), targets), -expected, rtol=1e-6)
     np.testing.assert_allclose(axis.risks(outputs)[0], truth.cdf([1, 7]), rtol=1e-6)
+
+
+def test_an_output_that_is_far_too_high_has_a_bounded_gradient():
+    axis = survival.Survival(starts=(0, 2), rates=(1, 1), follow_up=9)
+    targets = np.array([[3, 1], [0, 0]], np.float32)
+    gradient = jax.grad(lambda x: axis.loss((None, x), targets).sum())(
+        np.full((2, 2), 40, np.float32)
+    )
+    np.testing.assert_allclose(gradient, [[16 / 3, 8 / 3 - 1], [0, 0]], atol=1e-4)
+
+
+def test_times_in_weeks_are_refused_among_times_in_days(tmp_path):
+    table = reports.rotterdam()
+    weeks = table.assign(days=table.days / np.where(table.site == "north", 7, 1))
+    with pytest.raises(ValueError, match=r"days is typically \d+ at north"):
+        read(saved(weeks, tmp_path / "t.csv"), site_column="site", model="linear", **COLUMNS)
+    _, fitted = read(
+        saved(table, tmp_path / "t.csv"), site_column="site", model="linear", **COLUMNS
+    )
+    rows = new_rows.read(weeks[weeks.site == "north"], [], fitted.schema)
+    with pytest.raises(ValueError, match="days is typically .* check its unit"):
+        new_rows.check_times(rows, fitted, check_scale=True)
 
 
 @pytest.mark.parametrize("decimals", [0, 1, 6])

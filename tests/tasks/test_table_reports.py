@@ -132,7 +132,12 @@ def test_a_run_names_the_hospitals_hides_small_counts_and_keeps_names_as_text(tm
     for level in ("flag: 0", "flag: 1"):
         assert cells[cells.index(level) + 2] == "hidden" != cells[cells.index(level) + 1]
     assert by_site[by_site.index("tiny") :][1:5] == ["hidden"] * 4
-    assert by_site[by_site.index("south") + 1] == "hidden"
+    assert [x == "hidden" for x in by_site[by_site.index("south") :][1:5]] == [
+        True,
+        False,
+        True,
+        True,
+    ]
     assert b"<script" not in base64.b64decode(page.sections["Effects"][0].partition(",")[2])
     with (tmp_path / "run/effects.csv").open() as file:
         assert f"'{hostile}" in [row["column"] for row in csv.DictReader(file)]

@@ -264,6 +264,8 @@ def _is_shown(config: Config) -> bool:
 def opening(run: Run, parameters: int) -> str:
     """What a run trains, and on what: one line."""
     config, epochs = run.config, run.config.epochs
+    if config.is_fitted_exactly:
+        return "The linear model is fitted. A single step, which does not change it, tests and saves it."
     devices, kind = run.plan.devices, jax.devices()[0].device_kind
     # A CPU stands for several, with a thread each.
     device = "virtual device" if devices > 1 and jax.default_backend() == "cpu" else "device"

@@ -24,7 +24,7 @@ _ENTRIES = (
     *("site.json", "site.log", "site_task.json", "program.json", "failure.json", "sum-*.json"),
     *("scores.json", "validation.jsonl", "early_stopping.jsonl", "model.npz", "best.npz"),
     *("result", "earlier", "alone", "statistics.json", "feature_sum.json", "schema.toml"),
-    *("report.html", "report.json", "effects.csv", "validation-*.html"),
+    *("report.html", "report.json", "effects.csv", "test_rows.csv", "validation-*.html"),
 )
 
 # Exports are meant to be shared, so they keep their own mode.

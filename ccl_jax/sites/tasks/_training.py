@@ -90,6 +90,8 @@ def train(
     )
     row, consensus, summary, is_saved = training.train(run, setup, connection, arguments)
     if dataset.is_table and is_saved and not arguments.get("serve"):
+        # The run has compared the settings. A restart replaces some by the values that it chose.
+        sums = Sums(messages, connection, arguments, settings={})
         with preparation.as_in_training(config):
             _report.write(run, consensus, summary, connection, sums)
     if compares and is_saved and "comparison" not in row:

@@ -90,6 +90,8 @@ def read(
         fitted = _selection.choose(sites, fitted, (inputs, targets), contents)
 
     notes.insert(0, _summary(fitted, drafted, unlisted, is_training))
+    files_of_rows = [source.path.relative_to(path.parent).as_posix() for source in rows.sources]
+    test_rows = [(files_of_rows[k], row) for k, row in rows.origins[~is_training].tolist()]
     del rows, sites, numbers
     pa.default_memory_pool().release_unused()
     train, test = (
@@ -103,7 +105,7 @@ def read(
     data.preprocessing, data.notes = place.preprocessing or fitted.to_json(), tuple(notes)
     data.regression, data.draft = fitted.is_regression, drafted
     data.time_column = schema.time.name if schema.time else None
-    data.is_public, data.group = is_public, group
+    data.is_public, data.group, data.test_rows = is_public, group, test_rows
     data.contents = contents[is_training], contents[~is_training]
     return data
 

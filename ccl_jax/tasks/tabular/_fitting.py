@@ -9,7 +9,7 @@ import numpy as np
 from ccl_jax.tasks._reading import Site
 from ccl_jax.tasks.tabular.preprocessing import Label, Numeric, Preprocessing, categorical_of
 from ccl_jax.tasks.tabular.schema import Schema
-from ccl_jax.tasks.tabular.survival import Survival
+from ccl_jax.tasks.tabular.survival import OTHER_TIME_UNIT, Survival
 
 _FEWEST_VALUES = 5
 _MOST_BINS, _ROWS_PER_BIN = 12, 40
@@ -52,7 +52,9 @@ def fit(sites: Sites, schema: Schema, targets: np.ndarray, is_linear: bool) -> P
     for position, column in enumerate(columns):
         values[position] = sites.numbers(column.name)[sites.is_training]
     is_compared = [not x.differs_by_site for x in columns]
-    _check_scales(sites, [x.name for x in columns if not x.differs_by_site], values[is_compared])
+    _check_scales(
+        sites, [x.name for x in columns if not x.differs_by_site], values[is_compared], schema
+    )
 
     rows, counts = sites.total((values.shape[1], (~np.isnan(values)).sum(axis=1)))
     # The sum of a few values would reveal them.
@@ -84,7 +86,7 @@ def fit(sites: Sites, schema: Schema, targets: np.ndarray, is_linear: bool) -> P
     return dataclasses.replace(fitted, survival=survival, is_linear=is_linear)
 
 
-def _check_scales(sites: Sites, names: list[str], values: np.ndarray) -> None:
+def _check_scales(sites: Sites, names: list[str], values: np.ndarray, schema: Schema) -> None:
     """Refuses a site whose numbers are a multiple of the others'. It compares their logarithms."""
     if len(sites.names) * sites.place.sites == 1 or not names:
         return
@@ -107,6 +109,11 @@ def _check_scales(sites: Sites, names: list[str], values: np.ndarray) -> None:
     within_sites = total[2] / np.maximum(total[0], 1)
     spread = np.sqrt(np.maximum(squares / np.maximum(counts, 1), within_sites))
     is_far = np.abs(distances) > np.maximum(np.log(_OTHER_UNIT), _DEVIATIONS_OF_UNIT * spread)
+    if schema.time is not None and schema.time.name in names:
+        # Times vary so widely that days and weeks overlap, so their mean must decide.
+        k = names.index(schema.time.name)
+        errors = _DEVIATIONS_OF_UNIT * spread[:, k] / np.sqrt(np.maximum(counts[:, k], 1))
+        is_far[:, k] = np.abs(distances[:, k]) > np.maximum(np.log(OTHER_TIME_UNIT), errors)
     # A column that is constant at each site describes the sites.
     is_far &= (counts > 0) & (others > 0) & (within_sites > 1e-6)
     gaps = is_far * np.abs(distances)

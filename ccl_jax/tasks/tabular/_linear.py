@@ -111,7 +111,7 @@ def _estimable(
             unexplained = unexplained - np.outer(row, row) / row[position]
     notes = [
         f"These values get no coefficient, because they are too rare or follow from other columns: "
-        f"{checks.listed(omitted)}. They count as their column's first category or mean."
+        f"{checks.listed(omitted)}. They count as the reference of their column."
     ]
     return sorted(kept), references, notes if omitted else []
 

@@ -81,6 +81,8 @@ def targets(rows: Rows, label: Column, time: Column | None = None) -> np.ndarray
     )
     if time is None:
         return indices
+    advice = ", but it must be a duration. Give the time since the start of each row's observation."
+    rows.refuse(time.name, np.isnan(cells.numbers(rows.column(time.name))), advice)
     times = numbers(rows, time.name)
     rows.refuse(time.name, times < 0, ", but a time cannot be negative. Correct the cell.")
     return np.stack([times, indices], axis=1, dtype=np.float32)

@@ -13,9 +13,11 @@ from ccl_jax.tasks.tabular import _sites, cells, checks, encoding, files
 from ccl_jax.tasks.tabular.files import Rows
 from ccl_jax.tasks.tabular.preprocessing import Numeric, Preprocessing
 from ccl_jax.tasks.tabular.schema import Schema, key
+from ccl_jax.tasks.tabular.survival import OTHER_TIME_UNIT
 
 # For example, cholesterol in mmol/L is 39 times smaller than in mg/dL, but only five deviations away.
 _SMALLER_UNIT = 15
+_FEWEST_TIMES = 10
 
 
 def read(
@@ -91,6 +93,25 @@ def inputs(
         if (is_missing := ~cells.is_filled(rows.column(categorical.name))).all():
             notes.append(some(categorical.name, is_missing, "no value"))
     return encoded, notes
+
+
+def check_times(rows: Rows, preprocessing: Preprocessing, check_scale: bool) -> list[str]:
+    """Compares the times of labelled rows with those of the training rows, and returns notes."""
+    column, survival = preprocessing.schema.time, preprocessing.survival
+    if column is None or survival is None:
+        return []
+    fix = _profile.OVERRIDE if check_scale else None
+    notes = checks.check(rows, [column], rows.origins[:, 0], fix, clips=False)
+    median, usual = np.median(encoding.numbers(rows, column.name)), survival.median
+    if usual is None or usual / OTHER_TIME_UNIT <= median <= usual * OTHER_TIME_UNIT:
+        return notes
+    problem = (
+        f"The column {column.name} is typically {median:.4g}, but it was about {usual:.4g} in "
+        "training, so check its unit."
+    )
+    if check_scale and len(rows) >= _FEWEST_TIMES and not column.differs_by_site:
+        raise ValueError(f"{problem} {_profile.OVERRIDE}")
+    return [*notes, problem]
 
 
 def _is_far(values: np.ndarray, column: Numeric) -> np.ndarray:

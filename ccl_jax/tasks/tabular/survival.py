@@ -19,9 +19,14 @@ import numpy as np
 from ccl_jax.tasks.tabular import histograms
 from ccl_jax.tasks.tabular.schema import FEWEST_PATIENTS, Schema
 
+OTHER_TIME_UNIT = 4
+"""Typical times that differ by this factor suggest another unit, such as weeks for days."""
+
 # The possible edges suit any unit of time, and depend on no row. Times have 32 bits.
 _GRID = np.exp2(np.arange(-320, 641) / 16).astype(np.float32).astype(float)
 _MOST_INTERVALS, _MOST_FINE_INTERVALS, _PRIVATE_INTERVALS = 40, 100, 4
+# Under the true hazards, only 0.03% of the rows can expect more events than this.
+_MANY_EVENTS = 8.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,12 +38,14 @@ class Survival:
       rates: The events per unit of time in each interval, to which a model's hazards are relative.
       follow_up: The latest time for which the model gives a risk.
       times: The times at which it does so by default.
+      median: The median time of the training rows; None in a private run.
     """
 
     starts: tuple[float, ...]
     rates: tuple[float, ...]
     follow_up: float
     times: tuple[float, ...] = ()
+    median: float | None = None
 
     @classmethod
     def public(cls, schema: Schema) -> Self:
@@ -67,7 +74,7 @@ class Survival:
         starts = (0.0, *_GRID[np.flatnonzero(np.diff(runs))].tolist())
         observed = counts.sum(axis=0)[::-1].cumsum()[::-1]
         follow_up, median = (_GRID[observed >= x][-1] for x in (FEWEST_PATIENTS, observed[0] / 2))
-        unit = cls(starts, (1.0,) * len(starts), float(f"{follow_up:.3g}"))
+        unit = cls(starts, (1.0,) * len(starts), float(f"{follow_up:.3g}"), median=float(median))
         default_time = min(float(f"{median:.1g}"), unit.follow_up)
         return unit.with_rates(targets, np.ones(len(targets)), total).at([default_time])
 
@@ -102,9 +109,16 @@ class Survival:
         return (intervals[:, None] == np.arange(len(self.starts))[None]) & (targets[:, 1:] > 0)
 
     def loss(self, outputs: tuple[Any, Any], targets: jax.Array) -> jax.Array:
-        """Returns each row's negative log-likelihood, without the terms that no model changes."""
-        expected = jnp.exp(outputs[1]) * self.expected_events(targets[:, 0])
-        return (expected - jnp.where(self.observed_events(targets), outputs[1], 0)).sum(axis=1)
+        """Returns each row's negative log-likelihood, without the terms that no model changes.
+
+        It grows only linearly with an output that is far too high, so that large steps cannot explode.
+        """
+        shift = jax.lax.stop_gradient(outputs[1].max(axis=1, keepdims=True))
+        scaled = (jnp.exp(outputs[1] - shift) * self.expected_events(targets[:, 0])).sum(axis=1)
+        logarithm = shift[:, 0] + jnp.log(scaled + 1e-30)
+        capped = jnp.minimum(logarithm, math.log(_MANY_EVENTS))
+        observed = jnp.where(self.observed_events(targets), outputs[1], 0).sum(axis=1)
+        return jnp.exp(capped) * (1 + logarithm - capped) - observed
 
     def risks(self, outputs: Any) -> Any:
         """Returns `[rows, times]`, the probability of an event by each of the default times."""

@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import functools
+import io
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
@@ -11,6 +12,7 @@ import jax
 import numpy as np
 
 from ccl_jax import privacy, tasks, trees
+from ccl_jax._core import csv_rows
 from ccl_jax._core.names import look_up
 from ccl_jax.data import partition
 from ccl_jax.data.examples import Examples
@@ -309,7 +311,7 @@ class TaskProblem(Problem):
         self.write_frozen(run)
 
     def write_task(self, run: Run) -> None:
-        """Writes task.json, and any schema that the task has drafted."""
+        """Writes task.json, and for a table its test rows and any drafted schema."""
         assert run.untrained is not None
         dataset = self.dataset
         content = task_file.TaskFile(
@@ -325,6 +327,9 @@ class TaskProblem(Problem):
         task_file.write(run.directory, content)
         if dataset.draft is not None:
             run.directory.write_text("schema.toml", dataset.draft)
+        if dataset.test_rows:
+            csv_rows.write(text := io.StringIO(), [("file", "row"), *dataset.test_rows])
+            run.directory.write_text("test_rows.csv", text.getvalue())
 
     def write_frozen(self, run: Run) -> None:
         """Writes the frozen parameters, and the checksums of all frozen weights."""

@@ -28,7 +28,8 @@ def of_simulation(run: Run, consensus: Variables) -> None:
     """Writes the report on the rows of all clients."""
     test, names = run.problem.test, run.problem.client_names
     sites = {} if test.clients is None else {names[k]: x for k, x in test.by_client().items()}
-    origin = f"It was trained in a simulation with {run.config.agents:,} agents."
+    origin = "It was trained on one machine"
+    origin += f", in a simulation of {len(names):,} sites." if names else "."
     sent = "Nothing was sent, because all rows were on one machine."
     whose = page.ALL_SITES if len(sites) > 1 else "all rows"
     write(run, consensus, sites, Pool(), lambda: page.Setting(whose, [origin], sent))

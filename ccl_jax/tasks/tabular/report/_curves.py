@@ -75,17 +75,17 @@ def of(fitted: Preprocessing, found: Predictions, pool: Pool) -> dict[str, Curve
 class _Outcomes(NamedTuple):
     """The period in which each row ends, and whether it ends with an event.
 
-    Rows that outlast all `count` periods are in a further one. A class is an event in a single period.
+    Rows that outlast the time of a risk are in the `last` period. A class is an event in period 0.
     """
 
     periods: np.ndarray
     events: np.ndarray
-    count: int
+    last: int
 
     def table(self, groups: np.ndarray, size: int, pool: Pool) -> np.ndarray:
-        """Returns `[size, 2, count + 1]`: the censored rows and the events of each group, by period."""
+        """Returns `[size, 2, last + 1]`: the censored rows and the events of each group, by period."""
         indices = groups, self.events.astype(int), self.periods
-        return pool.total(histograms.count(indices, (size, 2, self.count + 1)))
+        return pool.total(histograms.count(indices, (size, 2, self.last + 1)))
 
 
 def _kaplan_meier(table: np.ndarray, of_events: bool = True) -> np.ndarray:
@@ -102,7 +102,7 @@ def _of_risks(
     name: str, ranks: np.ndarray, risks: np.ndarray, outcomes: _Outcomes, slope: Score, pool: Pool
 ) -> Curves | None:
     bins, size = pool.bins(ranks, _BINS)
-    is_control = outcomes.periods == outcomes.count
+    is_control = outcomes.periods == outcomes.last
     is_case = outcomes.events & ~is_control
     whole = outcomes.table(np.zeros(len(bins), int), 1, pool)[0]
     # A case also stands for those that were censored before their event (Uno et al., 2007).

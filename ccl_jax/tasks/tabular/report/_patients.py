@@ -136,5 +136,8 @@ def _cells(variable: _Variable, sums: np.ndarray) -> list[tuple[float, float] | 
         # The mean of codes such as 1 and 2 would give the count of a rare one.
         shows_count = variable.is_whole and 0.25 < squares < FEWEST_PATIENTS - 1
         if patients[0] >= FEWEST_PATIENTS and not shows_count:
-            cells[0] = variable.centre + first[0] / count, (squares / (count - 1)) ** 0.5
+            mean, deviation = variable.centre + first[0] / count, (squares / (count - 1)) ** 0.5
+            if variable.is_whole and is_hidden[1]:  # A precise mean would show its denominator.
+                mean, deviation = np.round([mean, deviation], int(np.log10(rows.sum())))
+            cells[0] = mean, deviation
     return cells

@@ -87,7 +87,9 @@ def compute(
     elif fitted.is_linear and fitted.is_public:
         coefficients = tuple(effects.of_private_model(fitted, apply))
     elif not fitted.is_linear:
-        shapes = sorted(effects.shapes(fitted, apply), key=lambda x: -np.ptp(x.changes, 0).max())
+        absent = {(x.column, x.level) for x in lines if x.cells[0] == (0, 0)}
+        shapes = [x for x in effects.shapes(fitted, apply, absent) if len(x.points) > 1]
+        shapes.sort(key=lambda x: -np.ptp(x.changes, axis=0).max())
     shown = [x for x in curves.values() if x is not None]
     return Report(list(samples), lines, pooled, by_site, shown, coefficients, shapes, omitted)
 
@@ -119,6 +121,12 @@ def _by_site(
             values[position] = list(scores.measure(own, Pool()).values())
     sizes, sums, is_known = pool.total((sizes, np.nan_to_num(values), np.isfinite(values)))
     values, is_hidden = np.where(is_known, sums, np.nan), _patients.hidden(sizes[:, 1])
+    # The sums behind the pooled scores would reveal those of a hidden site, but not those of two.
+    has_scores = is_known[:, 0, 0] > 0
+    if has_scores.any() and (sizes[~has_scores] > 0).any():
+        smallest = np.where(has_scores, sizes[:, 0], np.inf).argmin()
+        values[smallest, 0] = [float(f"{x:.3g}") for x in values[smallest, 0]]
+        values[smallest, 1:] = np.nan
     return {
         site: Scores(
             None if is_hidden[k] else int(sizes[k, 0]),

@@ -2,7 +2,7 @@
 
 import io
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -36,13 +36,21 @@ def ratio_name(fitted: Preprocessing) -> str | None:
     return None if fitted.is_regression else "hazard ratio" if fitted.survival else "odds ratio"
 
 
-def shapes(fitted: Preprocessing, apply: Apply) -> list[Shape]:
-    """Applies the model to the reference row and to its variations."""
+def shapes(
+    fitted: Preprocessing, apply: Apply, absent: Collection[tuple[str, str]] = ()
+) -> list[Shape]:
+    """Applies the model to the reference row and to its variations.
+
+    `absent` has the column and the name of each category that no row has.
+    """
+    levels = [
+        {k: name for k, name in enumerate(x.categories) if k and (x.name, name) not in absent}
+        for x in fitted.categorical
+    ]
     numbers = [x.edges or (x.mean - x.deviation, x.mean + x.deviation) for x in fitted.numeric]
     variations = [(k, x) for k, points in enumerate(numbers) for x in points]
-    for k, column in enumerate(fitted.categorical, len(numbers)):
-        variations += [(k, index) for index in range(1, len(column.categories))]
-    reference = [x.mean for x in fitted.numeric] + [1] * len(fitted.categorical)
+    variations += [(k, index) for k, names in enumerate(levels, len(numbers)) for index in names]
+    reference = [x.mean for x in fitted.numeric] + [min(names, default=0) for names in levels]
     rows = np.tile(np.array(reference, np.float32), (1 + len(variations), 1))
     for row, (position, value) in zip(rows[1:], variations, strict=True):
         row[position] = value
@@ -60,7 +68,7 @@ def shapes(fitted: Preprocessing, apply: Apply) -> list[Shape]:
     else:
         outputs = outputs.reshape(len(rows), -1)[:, :1]
     points: list[Sequence[float] | Sequence[str]] = [*numbers]
-    points += [x.categories[1:] for x in fitted.categorical]
+    points += [list(names.values()) for names in levels]
     changes = np.split(outputs[1:] - outputs[0], np.cumsum(list(map(len, points)))[:-1])
     return list(itertools.starmap(Shape, zip(fitted.input_names, points, changes, strict=True)))
 

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 MOST_SHAPES, MOST_EFFECTS = 16, 60
 
 _MOST_CATEGORIES = 12
-_GUIDE = {"color": "0.6", "linewidth": 0.8, "linestyle": "--", "zorder": 0}
+_GUIDE: dict[str, Any] = {"color": "0.6", "linewidth": 0.8, "linestyle": "--", "zorder": 0}
 
 
 def term(effect: Effect, fitted: Preprocessing) -> str:

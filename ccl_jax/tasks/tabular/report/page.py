@@ -238,7 +238,8 @@ def _usual_omissions(report: Report, has_figures: bool) -> Iterator[str]:
     )
     yield (
         f"Scores are hidden if fewer than {FEWEST_PATIENTS} patients have an event, or are outside "
-        f"the main class. Each step of a curve covers at least {FEWEST_PATIENTS} rows."
+        f"the main class. The smallest other site then shows only its first metric. "
+        f"Each step of a curve covers at least {FEWEST_PATIENTS} rows."
     )
     if len(report.shapes) > figures.MOST_SHAPES:
         yield f"Only the {figures.MOST_SHAPES} strongest of {len(report.shapes)} effects are drawn."
