@@ -107,12 +107,21 @@ class Jit:
             return self._plain(*args)
         return hoisted.function(*args, hoisted.constants)
 
-    def compile(self, *args: Any) -> Callable[..., Any]:
-        """Compiles a function without static arguments for some arguments, or for their shapes."""
+    def lower(self, *args: Any) -> Callable[[], Callable[..., Any]]:
+        """Traces a function without static arguments for some arguments, or for their shapes.
+
+        Returns:
+          A function that compiles it, and that another thread may call.
+        """
         if (hoisted := self._hoisted(*args)) is None:
-            return self._plain.lower(*args).compile()
-        compiled = hoisted.function.lower(*args, hoisted.constants).compile()
-        return lambda *args: compiled(*args, hoisted.constants)
+            return self._plain.lower(*args).compile
+        lowered = hoisted.function.lower(*args, hoisted.constants)
+
+        def compile() -> Callable[..., Any]:
+            compiled = lowered.compile()
+            return lambda *args: compiled(*args, hoisted.constants)
+
+        return compile
 
 
 def _hoist(

@@ -240,11 +240,12 @@ class Fitter:
         return loop.Options(
             epochs=config.epochs,
             evaluate=self.evaluate,
+            prepare_evaluation=self._prepare_evaluation,
             eval_every=self._epochs_between_evaluations(),
             eval_first=config.eval_every == AUTO,
             # In a shorter run these evaluations would cost more than a tenth of it.
             eval_last=LAST_EPOCHS if has_ending and config.epochs >= 10 * LAST_EPOCHS else 1,
-            evaluate_gossiped=self._make_evaluation_after_gossip() if has_ending else None,
+            evaluate_gossiped=self._evaluate_after_gossip if self._final_gossip else None,
             merge=self.make_merge(),
             plan=run.plan,
             skip_divergence=config.on_divergence == "skip",
@@ -253,18 +254,27 @@ class Fitter:
             untrained_loss=run.untrained_loss,
         )
 
-    def _make_evaluation_after_gossip(self) -> loop.Evaluate | None:
+    def _prepare_evaluation(self, state: TrainState) -> None:
+        run, models = self.run, self.models_of(state)
+        if run.untrained is None:  # Otherwise, the untrained model has been evaluated.
+            run.evaluation.evaluator.prepare(models)
+        if self._final_gossip is not None:
+            self._final_gossip.lower(models, state.step).compile()
+
+    @functools.cached_property
+    def _final_gossip(self) -> jax.stages.Wrapped | None:
+        """The further rounds after training, if the run reports their result."""
         run, method = self.run, self.run.procedure.method
         capabilities = method and method.capabilities
-        if not run.data.location.shares_models or (capabilities and capabilities.how != "gossip"):
+        is_gossip = not capabilities or capabilities.how == "gossip"
+        if not (is_gossip and run.problem.testing.has_ending and run.data.location.shares_models):
             return None
-        gossip = make_gossip(run.network.topology, run.plan, min(self.feed.steps, MOST_ROUNDS))
+        return make_gossip(run.network.topology, run.plan, min(self.feed.steps, MOST_ROUNDS))
 
-        def evaluate(state: TrainState) -> dict[str, float]:
-            models = gossip(self.models_of(state), state.step)
-            return {"local_accuracy_mean": run.evaluation.mean_accuracy(models)}
-
-        return evaluate
+    def _evaluate_after_gossip(self, state: TrainState) -> dict[str, float]:
+        assert self._final_gossip is not None
+        models = self._final_gossip(self.models_of(state), state.step)
+        return {"local_accuracy_mean": self.run.evaluation.mean_accuracy(models)}
 
     def _epochs_between_evaluations(self) -> int:
         """By default, evaluation costs under 10% of training, at the same epochs for all methods."""

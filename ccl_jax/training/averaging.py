@@ -1,6 +1,5 @@
 """The consensus model of agents that are spread over devices, and their distances to it."""
 
-import collections
 import functools
 import math
 from collections.abc import Callable
@@ -14,10 +13,8 @@ from jax.sharding import PartitionSpec
 from ccl_jax import trees
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.network.device_blocks import AXIS
+from ccl_jax.training import stacks
 from ccl_jax.training.scorer import Variables
-
-# Smaller leaves are averaged as one array, because each collective takes long to compile.
-_LARGE_LEAF = 1 << 18
 
 
 class Average(NamedTuple):
@@ -51,28 +48,17 @@ def _program(mesh: jax.sharding.Mesh) -> Callable[..., Any]:
 
 
 def _of_block(stacked: Variables) -> tuple[Variables, tuple[jax.Array, jax.Array]]:
-    leaves, structure = jax.tree.flatten(stacked)
-    parameters, dtype = len(jax.tree.leaves(stacked[0])), trees.sum_type(stacked[0])
-    buckets = collections.defaultdict(list)
-    for k, x in enumerate(leaves):
-        buckets[
-            k < parameters, x.dtype, k if math.prod(x.shape[1:]) >= _LARGE_LEAF else None
-        ].append(k)
-
-    means: dict[int, jax.Array] = {}
-    squares, is_equal = [], []
-    for (are_parameters, _, _), members in buckets.items():
-        columns = [leaves[k].reshape(len(leaves[k]), -1) for k in members]
-        # Without the barriers, XLA would compile the concatenation again for each use.
-        joined = jax.lax.optimization_barrier(jnp.concatenate(columns, axis=1))
-        mean = jax.lax.optimization_barrier(_mean(joined))
-        is_equal.append((joined == mean[None]).all(axis=1))
-        if are_parameters and jnp.issubdtype(joined.dtype, jnp.inexact):
-            squares.append(jnp.square(jnp.abs(joined - mean[None]).astype(dtype)).sum(axis=1))
-        parts = jax.lax.split(mean, [x.shape[1] for x in columns])
-        means |= {k: x.reshape(leaves[k].shape[1:]) for k, x in zip(members, parts, strict=True)}
-    consensus = jax.tree.unflatten(structure, [means[k] for k in range(len(leaves))])
-    return consensus, (functools.reduce(jnp.add, squares), jnp.stack(is_equal).all(axis=0))
+    dtype, consensus, squares, is_equal = trees.sum_type(stacked[0]), [], [], []
+    for tree, are_parameters in zip(stacked, (True, False), strict=True):
+        arrays, split = stacks.join_small(tree)
+        means = [jax.lax.optimization_barrier(_mean(x)) for x in arrays]
+        consensus.append(split(means))
+        for joined, mean in zip(arrays, means, strict=True):
+            is_equal.append((joined == mean[None]).all(axis=1))
+            if are_parameters and jnp.issubdtype(joined.dtype, jnp.inexact):
+                squares.append(jnp.square(jnp.abs(joined - mean[None]).astype(dtype)).sum(axis=1))
+    by_agent = functools.reduce(jnp.add, squares), jnp.stack(is_equal).all(axis=0)
+    return (consensus[0], consensus[1]), by_agent
 
 
 def _mean(x: jax.Array) -> jax.Array:

@@ -133,6 +133,13 @@ class DeviceRows:
         assert result is not None
         return result
 
+    def prepare(self, models: Models, pages: Pages) -> None:
+        """Compiles the program for some pages, by evaluating a single batch."""
+        if self._is_resident:
+            page, mask = next(iter(self._read(pages))), np.zeros_like(pages.mask[0])
+            mask[0] = True
+            next(self._of_page(models, page, pages.positions[0], mask, np.array([[CONSENSUS]])))
+
     def _as_pages(self, batches: Sequence[np.ndarray], length: int) -> Pages:
         fitting = PAGE_BYTES // (length * (self._example_bytes + self.row_bytes))
         count = math.ceil(len(batches) / max(fitting, self.lanes))

@@ -135,6 +135,11 @@ class Evaluator:
         consensus, distance, are_identical = averaging.average(stacked, self._plan)
         return Results(self, Models(stacked, consensus, self._frozen), distance, are_identical)
 
+    def prepare(self, stacked: Variables) -> None:
+        """Compiles the programs with which a call evaluates models of these shapes."""
+        if self._is_per_example:  # Otherwise, the programs depend on how the loss treats a batch.
+            self._rows.prepare(self(stacked)._models, self._arrange(None, _full)[0])
+
     def of_one(self, variables: Variables) -> "Results":
         """Evaluates one model, which takes the place of the consensus and of every agent's model."""
         models = Models(None, self._plan.copy_to_all(variables), self._frozen)

@@ -4,7 +4,6 @@ Some papers report the accuracy of the agents' models after such rounds, which b
 their mean. Statistics of batch norm are mixed, too.
 """
 
-from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -14,15 +13,15 @@ from ccl_jax import trees
 from ccl_jax.devices.parallel import Plan
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Network, Round
+from ccl_jax.training import stacks
 
 PyTree = Any
-Gossip = Callable[[PyTree, jax.Array], PyTree]
 
 # Or those of one epoch, if it has fewer steps (arXiv:2611.16871).
 MOST_ROUNDS = 51
 
 
-def make_gossip(topology: Topology, plan: Plan, rounds: int) -> Gossip:
+def make_gossip(topology: Topology, plan: Plan, rounds: int) -> jax.stages.Wrapped:
     """Builds gossip that is exact: without compression, noise and faults.
 
     Args:
@@ -38,7 +37,7 @@ def make_gossip(topology: Topology, plan: Plan, rounds: int) -> Gossip:
     network = Network(topology, devices=plan.blocks)
 
     def gossip(state: tuple[PyTree, jax.Array], _: tuple[()]) -> tuple[Any, tuple[()]]:
-        models, step = state
+        (models, split), step = stacks.join_small(state[0]), state[1]
 
         def mix(k: jax.Array, values: PyTree) -> PyTree:
             talk = Round(network, step + k)
@@ -49,7 +48,7 @@ def make_gossip(topology: Topology, plan: Plan, rounds: int) -> Gossip:
         if topology.stochastic != "row":
             divide = lambda x: x / trees.per_agent(weight.astype(x.dtype), x)
             models = jax.tree.map(divide, models)
-        return (models, step), ()
+        return (split(models), step), ()
 
-    gossip = jax.jit(plan.wrap(gossip))
-    return lambda models, step: gossip((models, step), ())[0][0]
+    wrapped = plan.wrap(gossip)
+    return jax.jit(lambda models, step: wrapped((models, step), ())[0][0])

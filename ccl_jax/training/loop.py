@@ -11,6 +11,7 @@ first: state and progress are always of the same step.
 
 import contextlib
 import dataclasses
+import functools
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
@@ -63,6 +64,7 @@ class Options:
     Attributes:
       epochs: Passes over the data.
       evaluate: Evaluates a state; called after every `eval_every`-th epoch and the last.
+      prepare_evaluation: Compiles the programs of `evaluate` for a state, while the step compiles.
       eval_every: Epochs between evaluations.
       eval_first: Whether the first epoch is evaluated, too.
       eval_last: Number of epochs at the end that are all evaluated.
@@ -91,6 +93,7 @@ class Options:
     chunk_steps: int = 1
     loss_weights: Mapping[str, float] = dataclasses.field(default_factory=dict)
     untrained_loss: float | None = None
+    prepare_evaluation: Callable[[TrainState], None] = lambda state: None
 
     def evaluates(self, epoch: int) -> bool:
         """Whether an epoch ends with an evaluation."""
@@ -146,7 +149,10 @@ def fit(
     lengths = chunk_lengths(feed, size, start.position)
     with compiling(describe_programs(lengths)):
         state, constants = plan.put(state), plan.replicate(feed.constants)
-        begin_chunk = compile_chunks(data_step, lengths, state, constants, feed.item, plan)
+        meanwhile = functools.partial(how.prepare_evaluation, state)
+        begin_chunk = compile_chunks(
+            data_step, lengths, state, constants, feed.item, plan, meanwhile
+        )
     seconds_compile = clock.lap()
     feed.unreadable.update(start.unreadable)
     last: StepMetrics | None = None

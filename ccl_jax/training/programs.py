@@ -1,6 +1,8 @@
 """The compiled programs of a run: one step or a chunk of several, from a feed's items to metrics."""
 
+import concurrent.futures
 import itertools
+import operator
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
@@ -49,49 +51,56 @@ def compile_chunks(
     constants: Any,
     item: Any,
     plan: Plan,
+    meanwhile: Callable[[], None] = lambda: None,
 ) -> BeginChunk:
     """Compiles programs of several steps, whose metrics are fetched together.
 
     `lengths` are those of the chunks that there will be, `item` has the shapes of one item of the feed.
+    On a CPU, the programs compile in other threads, while this one calls `meanwhile`.
 
     Returns:
       `begin_chunk(state, items) -> (state, read)`, which takes the state's buffers and does not wait
       for the steps; `read()` does, and returns the metrics of each, on the host.
     """
     step = Jit(data_step, donate_argnums=(0,), place=plan.replicate)
-    programs = {n: _compile(step, n, state, constants, item, plan) for n in lengths}
-    return lambda state, items: programs[len(items)](state, constants, items)
+    compilers = [_lower(step, n, state, constants, item, plan) for n in lengths]
+    # Other work would disturb the timing by which a GPU's compiler selects its kernels.
+    if plan.platform == "cpu":
+        with concurrent.futures.ThreadPoolExecutor(len(compilers)) as pool:
+            compiled = pool.map(operator.call, compilers)
+            meanwhile()
+    else:
+        compiled = map(operator.call, compilers)
+    programs = dict(zip(lengths, compiled, strict=True))
 
-
-def _compile(
-    step: Jit, length: int, state: TrainState, constants: Any, item: Any, plan: Plan
-) -> Callable[..., Any]:
-    """`program(state, constants, items)` of so many steps; see `compile_chunks`."""
-    if length == 1:
-        single = step.compile(state, constants, plan.items(item))
-
-        def run_single(state, constants, items):
-            state, metrics = single(state, constants, plan.put_items(items[0]))
+    def begin_chunk(state: TrainState, items: list[Any]) -> tuple[TrainState, Callable[[], Any]]:
+        if len(items) == 1:
+            state, metrics = programs[1](state, constants, plan.put_items(items[0]))
             metrics = plan.begin_fetch(metrics)
             return state, lambda: [jax.device_get(metrics)]
+        stacked = plan.put_items(jax.tree.map(lambda *x: np.stack(x), *items), axis=1)
+        state, metrics = programs[len(items)](state, constants, stacked)
+        metrics = plan.begin_fetch(metrics)
+        return state, lambda: _unstack(jax.device_get(metrics), len(items))
 
-        return run_single
+    return begin_chunk
+
+
+def _lower(
+    step: Jit, length: int, state: TrainState, constants: Any, item: Any, plan: Plan
+) -> Callable[[], Step]:
+    """Returns the result of `Jit.lower` for so many steps."""
+    if length == 1:
+        return step.lower(state, constants, plan.items(item))
 
     def scan(state, constants, items):
         return jax.lax.scan(lambda state, item: step(state, constants, item), state, items)
 
     stack = lambda x: jax.ShapeDtypeStruct((length, *x.shape), x.dtype)
     stacked_item = plan.items(jax.tree.map(stack, item), axis=1)
-    jitted = Jit(scan, donate_argnums=(0,), place=plan.replicate)
-    scanned = jitted.compile(state, constants, stacked_item)
-
-    def run(state, constants, items):
-        stacked = jax.tree.map(lambda *x: np.stack(x), *items)
-        state, metrics = scanned(state, constants, plan.put_items(stacked, axis=1))
-        metrics = plan.begin_fetch(metrics)
-        return state, lambda: _unstack(jax.device_get(metrics), length)
-
-    return run
+    return Jit(scan, donate_argnums=(0,), place=plan.replicate).lower(
+        state, constants, stacked_item
+    )
 
 
 def _unstack(metrics: StepMetrics, length: int) -> list[StepMetrics]:

@@ -1,5 +1,6 @@
 """Applies a function to a varying number of entries, with one executable for a stack of fixed size."""
 
+import collections
 import math
 from collections.abc import Callable
 from typing import Any
@@ -9,6 +10,8 @@ import jax.numpy as jnp
 import numpy as np
 
 PyTree = Any
+
+_LARGE_LEAF = 1 << 18
 
 # A stack holds batches and results. Large ones are therefore computed one at a time.
 _STACK_BYTES, _MAX_STACK_SIZE = 8 << 20, 128
@@ -22,6 +25,31 @@ def stack_size(entry: PyTree) -> int:
 def fill(tree: PyTree, size: int) -> PyTree:
     """Extends the first axis of all leaves to `size`, so that all stacks share one executable."""
     return jax.tree.map(lambda x: np.pad(x, [(0, size - len(x))] + [(0, 0)] * (x.ndim - 1)), tree)
+
+
+def join_small(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]], PyTree]]:
+    """Joins the small leaves `[agents, ...]` of each dtype, because each array takes long to compile.
+
+    Returns:
+      Arrays `[agents, numbers]`, and the inverse, which keeps any leading axes of its arrays.
+    """
+    leaves, structure = jax.tree.flatten(tree)
+    buckets = collections.defaultdict(list)
+    for k, x in enumerate(leaves):
+        buckets[x.dtype, k if math.prod(x.shape[1:]) >= _LARGE_LEAF else None].append(k)
+    columns = [x.reshape(len(x), -1) for x in leaves]
+
+    def split(joined: list[jax.Array]) -> PyTree:
+        found = {}
+        for members, array in zip(buckets.values(), joined, strict=True):
+            parts = jax.lax.split(array, [columns[k].shape[1] for k in members], array.ndim - 1)
+            for k, part in zip(members, parts, strict=True):
+                found[k] = part.reshape(array.shape[:-1] + leaves[k].shape[1:])
+        return jax.tree.unflatten(structure, [found[k] for k in range(len(leaves))])
+
+    joined = [jnp.concatenate([columns[k] for k in x], axis=1) for x in buckets.values()]
+    # Without the barrier, XLA would compile the concatenation again for each use.
+    return jax.lax.optimization_barrier(joined), split
 
 
 def map_stack(function: Callable[[PyTree], PyTree], stack: PyTree, count: jax.Array) -> PyTree:

@@ -42,7 +42,7 @@ def test_times_in_weeks_are_refused_among_times_in_days(tmp_path):
         saved(table, tmp_path / "t.csv"), site_column="site", model="linear", **COLUMNS
     )
     rows = new_rows.read(weeks[weeks.site == "north"], [], fitted.schema)
-    with pytest.raises(ValueError, match="days is typically .* check its unit"):
+    with pytest.raises(ValueError, match=r"days is typically .* check its unit"):
         new_rows.check_times(rows, fitted, check_scale=True)
 
 

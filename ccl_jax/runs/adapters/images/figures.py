@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import plots
+from ccl_jax import models, plots
 from ccl_jax.devices import hosts
 from ccl_jax.runs.adapters.images.predictor import ImagePredictor
 from ccl_jax.runs.preparation import Run
@@ -57,9 +57,11 @@ def _plot_of_features(run: Run, variables: dict[str, Any]) -> drawing.Plot | Non
     )
     images, predictor = run.problem.test.take(chosen)[0], run.problem.predictor
     assert isinstance(predictor, ImagePredictor)
-    features = [
-        predictor.apply(jax.tree.map(lambda x, k=k: x[k], variables), images)[0] for k in pair
-    ]
+    # For so few images, our own kernels would take longer to compile than they save.
+    with models.plain_layers():
+        features = [
+            predictor.apply(jax.tree.map(lambda x, k=k: x[k], variables), images)[0] for k in pair
+        ]
     return functools.partial(
         plots.features,
         (f"agent {pair[0]}", f"agent {pair[1]}"),
