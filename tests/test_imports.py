@@ -106,6 +106,19 @@ from ccl_jax import *
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
+def test_an_image_run_loads_no_code_of_sites_tasks_or_folders(tmp_path):
+    program = f"""
+import sys
+from ccl_jax.runs import Config, sweep
+from experiments import cifar10, cli
+flags = ["--dataset=digits", "--agents=2", "--epochs=1", "--devices=1", "--nofigures"]
+assert cli.run_main(sweep.main, Config(), None, ["", *flags, "--workdir={tmp_path}/run"]) == 0
+unused = ("sites", "tasks.", "data.sets.folders.", "algorithms._built_in")
+assert not [x for x in sys.modules if x.removeprefix("ccl_jax.").startswith(unused)], list(sys.modules)
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
 def test_the_page_lists_every_package():
     listed = set(re.findall(r"`([\w/]+)/`", (ROOT / "docs/code.md").read_text()))
     package = ROOT / "ccl_jax"

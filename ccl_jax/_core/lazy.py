@@ -1,31 +1,47 @@
-"""Attributes of modules that are found on first use, so that `import ccl_jax` loads only the library."""
+"""Lets a package import its modules on first use, so that a program loads only the code it needs."""
 
+import ast
 import importlib
+import inspect
 import sys
-from collections.abc import Mapping
 from importlib.machinery import PathFinder
+from types import ModuleType
 from typing import Any
 
 
-def attach(module_name: str, exports: Mapping[str, str] | None = None) -> None:
-    """Lets a module provide its submodules and `exports` as attributes.
+def attach(module_name: str) -> None:
+    """Gives a module its submodules as attributes, and the names that it imports `if TYPE_CHECKING`.
 
-    Args:
-      module_name: The name of a module that is imported, or is being imported.
-      exports: For further names, the module that defines each.
+    Type checkers and editors thus read the same list of exports as Python does.
     """
-    namespace, homes = vars(sys.modules[module_name]), exports or {}
+    module = sys.modules[module_name]
+    namespace, homes = vars(module), _imported_for_type_checking(module)
 
     def find(name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
-        if name in homes:
-            return getattr(importlib.import_module(homes[name]), name)
-        submodule = f"{module_name}.{name}"
-        if PathFinder.find_spec(submodule, namespace.get("__path__", [])):
+        home, original = homes.get(name, (module_name, name))
+        if home != module_name:
+            return getattr(importlib.import_module(home), original)
+        submodule = f"{module_name}.{original}"
+        if not name.startswith("__") and PathFinder.find_spec(
+            submodule, namespace.get("__path__", [])
+        ):
             return importlib.import_module(submodule)
         raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
 
     namespace.setdefault("__getattr__", find)
     if homes:
         namespace["__dir__"] = lambda: sorted({*namespace, *homes})
+
+
+def _imported_for_type_checking(module: ModuleType) -> dict[str, tuple[str, str]]:
+    """Returns the module and the original name of each import."""
+    if not hasattr(module, "TYPE_CHECKING"):
+        return {}
+    return {
+        alias.asname or alias.name: (statement.module, alias.name)
+        for block in ast.parse(inspect.getsource(module)).body
+        if isinstance(block, ast.If) and ast.unparse(block.test) == "TYPE_CHECKING"
+        for statement in block.body
+        if isinstance(statement, ast.ImportFrom) and statement.module
+        for alias in statement.names
+    }

@@ -19,6 +19,7 @@ Every leaf of the state is a scalar or leads with the agents axis. All talking g
 """
 
 import dataclasses
+import importlib
 import inspect
 import itertools
 from collections.abc import Callable, Mapping
@@ -407,7 +408,14 @@ def get(name: str) -> Method:
             "ccl is not an algorithm but a loss that can be added to any algorithm. Choose an "
             "algorithm (the paper uses qg-dsgdm-n) and set lambda_m and lambda_d."
         )
-    return look_up_own("algorithm", name, REGISTRY)
+    return find(name) or look_up_own("algorithm", name, REGISTRY)
+
+
+def find(name: str) -> Method | None:
+    """Like `get`, but returns None for an unknown name."""
+    if name not in REGISTRY:
+        importlib.import_module("ccl_jax.algorithms._built_in")
+    return REGISTRY.get(name)
 
 
 # What many methods share.

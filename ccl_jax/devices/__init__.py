@@ -4,3 +4,7 @@ parallel             the `Plan` that divides the agents among devices
 hosts, gpus          several processes, and the GPUs of each
 environment, memory  JAX's settings, the compilation cache and the allocator
 """
+
+from ccl_jax._core import lazy
+
+lazy.attach(__name__)

@@ -23,7 +23,7 @@ from flax import errors
 from flax import linen as nn
 
 from ccl_jax import trees
-from ccl_jax._core import jaxprs, messages
+from ccl_jax._core import jaxprs, lazy, messages
 from ccl_jax._core import plain_layers as layer_mode
 from ccl_jax._core.names import check_free, look_up, look_up_own
 from ccl_jax._core.plain_layers import plain_layers
@@ -409,3 +409,6 @@ def mode_problems(model: Any, is_frozen: modes.IsFrozen = modes.nothing_frozen) 
             f"training. If you did not intend this, pass {name}={not value}. Evaluation then sets it "
             f"to {value}."
         )
+
+
+lazy.attach(__name__)

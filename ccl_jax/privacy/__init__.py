@@ -8,55 +8,62 @@ A `Mechanism` describes the sampling, the clipping and the noise. The trainer bu
 settings of a run; in a loop of your own, use `calibrate`.
 """
 
-from ccl_jax.privacy._clipping import private_gradient
-from ccl_jax.privacy._guarantee import Guarantee, guarantee, unrecorded_guarantee
-from ccl_jax.privacy._mechanism import Mechanism, calibrate
-from ccl_jax.privacy._runs import for_run, steps_per_epoch, with_secret
-from ccl_jax.privacy._sampling import (
-    PrivateBatch,
-    PrivateFeed,
-    Sampler,
-    with_noise_key,
-    without_data,
-)
-from ccl_jax.privacy._settings import PrivacySettings, check_settings
+from typing import TYPE_CHECKING
 
-# isort: split
-# For other packages of this project.
-from ccl_jax.privacy._clipping import noisy_mean
-from ccl_jax.privacy._guarantee import (
-    EXACT_SUMS,
-    EXAMPLE,
-    GROUP,
-    INITIALIZED_FROM_DATA,
-    STORED_STATISTICS,
-    UNPROTECTED_START,
-    Terms,
-    after,
-    not_private,
-)
-from ccl_jax.privacy._mechanism import (
-    default_delta,
-    epsilon_if_all_collude,
-    fewest_to_share,
-    share_of_noise,
-)
-from ccl_jax.privacy._patients import most_agents
-from ccl_jax.privacy._patients import notes as patient_notes
-from ccl_jax.privacy._patients import require as require_patients
-from ccl_jax.privacy._runs import details as mechanism_details
-from ccl_jax.privacy._settings import (
-    BATCH_NORM,
-    LARGEST_EPSILON,
-    OF_EACH_SITE,
-    PATIENT,
-    SENT_NEEDS,
-    SHARED,
-    check_centring,
-    check_objective,
-    colluders_of,
-    unmet_centring_requirement,
-)
-from ccl_jax.privacy._totals import Spending, Total, totals
+from ccl_jax._core import lazy
+
+if TYPE_CHECKING:
+    from ccl_jax.privacy._clipping import private_gradient
+    from ccl_jax.privacy._guarantee import Guarantee, guarantee, unrecorded_guarantee
+    from ccl_jax.privacy._mechanism import Mechanism, calibrate
+    from ccl_jax.privacy._runs import for_run, steps_per_epoch, with_secret
+    from ccl_jax.privacy._sampling import (
+        PrivateBatch,
+        PrivateFeed,
+        Sampler,
+        with_noise_key,
+        without_data,
+    )
+    from ccl_jax.privacy._settings import PrivacySettings, check_settings
+
+    # isort: split
+    # For other packages of this project.
+    from ccl_jax.privacy._clipping import noisy_mean
+    from ccl_jax.privacy._guarantee import (
+        EXACT_SUMS,
+        EXAMPLE,
+        GROUP,
+        INITIALIZED_FROM_DATA,
+        STORED_STATISTICS,
+        UNPROTECTED_START,
+        Terms,
+        after,
+        not_private,
+    )
+    from ccl_jax.privacy._mechanism import (
+        default_delta,
+        epsilon_if_all_collude,
+        fewest_to_share,
+        share_of_noise,
+    )
+    from ccl_jax.privacy._patients import most_agents
+    from ccl_jax.privacy._patients import notes as patient_notes
+    from ccl_jax.privacy._patients import require as require_patients
+    from ccl_jax.privacy._runs import details as mechanism_details
+    from ccl_jax.privacy._settings import (
+        BATCH_NORM,
+        LARGEST_EPSILON,
+        OF_EACH_SITE,
+        PATIENT,
+        SENT_NEEDS,
+        SHARED,
+        check_centring,
+        check_objective,
+        colluders_of,
+        unmet_centring_requirement,
+    )
+    from ccl_jax.privacy._totals import Spending, Total, totals
 
 __all__ = ["Mechanism", "PrivateBatch", "calibrate", "private_gradient", "with_secret"]
+
+lazy.attach(__name__)

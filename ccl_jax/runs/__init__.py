@@ -37,16 +37,4 @@ __all__ = [
     "train_seeds",
 ]
 
-# Sites use the storage of runs without the trainer and `Config`.
-_HOMES = {
-    "Config": "config",
-    "LoadedRun": "loaded_run",
-    "Run": "preparation",
-    "TrainResult": "_result",
-    "execute": "trainer",
-    "load_run": "api",
-    "prepare": "api",
-    "train": "api",
-    "train_seeds": "sweep",
-}
-lazy.attach(__name__, {name: f"{__name__}.{module}" for name, module in _HOMES.items()})
+lazy.attach(__name__)

@@ -20,7 +20,6 @@ from ccl_jax.models import model_files
 from ccl_jax.runs import adapters, loading, preparation, trainer, warm_start
 from ccl_jax.runs._result import TrainResult
 from ccl_jax.runs.adapters.images import ImageProblem, in_memory, sources
-from ccl_jax.runs.adapters.tasks import reading
 from ccl_jax.runs.checkpoints import Stopped
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.loaded_run import LoadedRun, Predictor
@@ -122,8 +121,8 @@ def train(
             save = not has_objects or bool(unsaved.settings_that_need_files(config))
         if not save:
             config = unsaved.without_files(config)
-        if isinstance(config.epochs, tasks.ProvisionalEpochs):
-            config, dataset = reading.with_own_length(config)
+        if config.task is not None and isinstance(config.epochs, tasks.ProvisionalEpochs):
+            config, dataset = adapters.tasks.reading.with_own_length(config)
         run = _build(config, dataset, None, None, objects, save)
     try:
         result = trainer.run_to_end(run)

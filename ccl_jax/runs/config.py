@@ -10,6 +10,7 @@ import dataclasses
 import functools
 import numbers
 import os
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,6 @@ from ccl_jax.network.settings import NetworkSettings
 from ccl_jax.network.setup import TalkSettings
 from ccl_jax.runs import trackers
 from ccl_jax.runs.storage import formats
-from ccl_jax.tasks import tabular, text
 from ccl_jax.training import schedules
 from ccl_jax.training.metrics import ACCURACY, LOSS, Metric
 from ccl_jax.training.objective import LossSettings
@@ -208,17 +208,19 @@ class Config(
             )
 
     def _check_task(self) -> None:
-        task = tasks.REGISTRY.get(self.task or "")  # An unknown task gets its own message later.
-        taken = tasks.SETTINGS if task is None else tasks.optional_parameters(task.read)
-        if self.task == tabular.NAME:
+        taken: Collection[str] = ()
+        if self.task is not None:
+            task = tasks.REGISTRY.get(self.task)  # An unknown task gets its own message later.
+            taken = tasks.SETTINGS if task is None else tasks.optional_parameters(task.read)
+        if self.task == tasks.TABULAR:
             self._check_table_model()
         elif self.time_column is not None:
             raise ValueError("--time_column requires --task=tabular. Remove it.")
         for name in ("regression", "schema"):
-            if getattr(self, name) is not None and (self.task is None or name not in taken):
+            if getattr(self, name) is not None and name not in taken:
                 raise ValueError(f"--{name} requires --task=tabular. Remove it.")
         for name in ("text_column", "prompt_column", "max_length"):
-            if getattr(self, name) is not None and self.task != text.NAME:
+            if getattr(self, name) is not None and self.task != tasks.TEXT:
                 raise ValueError(f"--{name} requires --task=text. Remove it.")
         if self.task is None:
             if self.steps_per_epoch is not None:
@@ -229,7 +231,7 @@ class Config(
                 "The sampling rate of a private run determines the length of its epochs. Remove "
                 "--steps_per_epoch, and set --dp_sample_rate or --batch_size."
             )
-        is_private_text = self.dp_epsilon is not None and self.task == text.NAME
+        is_private_text = self.dp_epsilon is not None and self.task == tasks.TEXT
         if is_private_text and self.label_column and not self.class_names:
             raise ValueError(
                 "A private run must not take its classes from the data. List them in --class_names."
@@ -242,11 +244,11 @@ class Config(
                 raise ValueError(
                     f"{kind} has no classes, which CCL's data-variant loss needs. Remove --lambda_d."
                 )
-        if self.dp_epsilon is not None and self.task == tabular.NAME and self.schema is None:
+        if self.dp_epsilon is not None and self.task == tasks.TABULAR and self.schema is None:
             raise ValueError(
                 "--dp_epsilon needs public bounds and categories for a table, because those of its rows "
-                f"would reveal them. Pass --schema=FILE. {tabular.schema.EXAMPLE}\n\nTake the bounds "
-                "and categories from general knowledge, not from the rows."
+                f"would reveal them. Pass --schema=FILE. {tasks.tabular.schema.EXAMPLE}\n\nTake the "
+                "bounds and categories from general knowledge, not from the rows."
             )
         for name, value in _without_images().items():
             if name not in taken and getattr(self, name) != value:
@@ -256,18 +258,18 @@ class Config(
                 )
 
     def _check_table_model(self) -> None:
-        if self.model not in (TASK, tabular.LINEAR):
+        if self.model not in (TASK, tasks.tabular.LINEAR):
             raise ValueError(
-                f"The task {tabular.NAME} has no --model={self.model}. Pass --model={tabular.LINEAR}, "
+                f"The task {tasks.TABULAR} has no --model={self.model}. Pass --model=linear, "
                 "or omit the flag for the default model."
             )
         if not self.is_fitted_exactly:
             return
-        usual = tasks.get(tabular.NAME).method
+        usual = tasks.get(tasks.TABULAR).method
         for name in _NEED_GRADIENT_STEPS:
             if getattr(self, name) != usual.get(name, getattr(Config, name)):
                 raise ValueError(
-                    f"--model={tabular.LINEAR} is fitted exactly, by Newton's method on all training "
+                    "--model=linear is fitted exactly, by Newton's method on all training "
                     f"rows, so --{name} does not apply. Remove one of the two flags."
                 )
 
@@ -276,7 +278,8 @@ class Config(
         if changes.get("task") is not None and self.task is None:
             changes = _task_defaults(changes) | changes
         elif (
-            self.task in tasks.REGISTRY
+            self.task is not None
+            and self.task in tasks.REGISTRY
             and changes.get("algorithm", self.algorithm) != self.algorithm
         ):
             # A task's default optimizer and rate suit only its default algorithm.
@@ -293,7 +296,7 @@ class Config(
             return ACCURACY, LOSS
         return self.task_for_labels().metrics
 
-    def task_for_labels(self) -> tasks.Task:
+    def task_for_labels(self) -> "tasks.Task":
         """The task, with the metrics and the kind of loss that are known before data are read.
 
         :meta private:
@@ -341,7 +344,8 @@ class Config(
 
         :meta private:
         """
-        return (self.task, self.model, self.dp_epsilon) == (tabular.NAME, tabular.LINEAR, None)
+        is_plain_table = self.task == tasks.TABULAR and self.dp_epsilon is None
+        return is_plain_table and self.model == tasks.tabular.LINEAR
 
     @property
     def source(self) -> str:
@@ -415,8 +419,8 @@ def _task_defaults(given: dict[str, Any]) -> dict[str, Any]:
     if task.method and given.get("lambda_m") and given.get("algorithm") is None:
         # Exact averages keep all models equal, so the model-variant loss would be 0.
         defaults |= {"algorithm": "adam", "hparam": ()}
-    is_private_table = given["task"] == tabular.NAME and given.get("dp_epsilon") is not None
-    return defaults | ({"epochs": tabular.PRIVATE_EPOCHS} if is_private_table else {})
+    is_private_table = given["task"] == tasks.TABULAR and given.get("dp_epsilon") is not None
+    return defaults | ({"epochs": tasks.tabular.PRIVATE_EPOCHS} if is_private_table else {})
 
 
 # The argument of `train` that accepts an object in place of a setting.

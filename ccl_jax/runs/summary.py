@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ccl_jax import tasks
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.reporting import statistics
-from ccl_jax.tasks import tabular
 from ccl_jax.training import jackknife
 from ccl_jax.training.metrics import ACCURACY, Metric, of_summary
 
@@ -89,7 +89,7 @@ def number_format(metric: Metric) -> str:
 def has_one_model(summary: Mapping[str, Any], metric: Metric) -> bool:
     """Whether all agents of a run on a table have the scores of the consensus model."""
     keys = f"local_{metric.name}_min", f"local_{metric.name}_max", f"consensus_{metric.name}"
-    return summary.get("task") == tabular.NAME and len({summary.get(key) for key in keys}) == 1
+    return summary.get("task") == tasks.TABULAR and len({summary.get(key) for key in keys}) == 1
 
 
 def _metric_columns(summaries: Sequence[Mapping[str, Any]], metric: Metric | None) -> list[Column]:

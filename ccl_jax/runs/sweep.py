@@ -18,7 +18,6 @@ from ccl_jax._core.settings import as_given
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
 from ccl_jax.runs import adapters, api, pool, trainer
-from ccl_jax.runs.adapters.tasks import table_report
 from ccl_jax.runs.checkpoints import Stopped, check_utf8
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import (
@@ -252,7 +251,7 @@ def main(
 
 def _tell_result(config: Config, directory: RunDirectory, summary: dict[str, Any]) -> None:
     """The report on a table has the scores of the consensus model, which are not repeated."""
-    reported = table_report.describe_scores(directory)
+    reported = config.task and adapters.tasks.table_report.describe_scores(directory)
     if reported:
         hosts.tell(reported)
     if not (reported and has_one_model(summary, config.metrics()[0])):

@@ -18,6 +18,7 @@ default_rate                                  the gossip rate for a graph and a 
 divergence, known_problems                    explanations of failures, and warnings
 """
 
+from ccl_jax._core import lazy
 from ccl_jax.training.divergence import skip_non_finite
 from ccl_jax.training.gradient import make_loss_fn
 from ccl_jax.training.initial_state import init_state
@@ -34,3 +35,6 @@ from ccl_jax.training._model import (
 )
 
 __all__ = ["Objective", "StepMetrics", "TrainState", "init_state"]
+
+
+lazy.attach(__name__)

@@ -161,7 +161,7 @@ class TrainingSettings:
         if isinstance(peak, (int, float)) and peak > 0 and self.schedule in schedules.SCHEDULES:
             steps = int(epoch_steps * self.epochs), int(epoch_steps * self.warmup_epochs)
             given["adam_learning_rate"] = schedules.make(self.schedule, peak, *steps)
-        method = algorithms.REGISTRY.get(self.algorithm)
+        method = algorithms.base.find(self.algorithm)
         if method and "schedule_steps" in method.hyperparameters:
             given.setdefault("schedule_steps", int(epoch_steps * self.epochs))
         return given

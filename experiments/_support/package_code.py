@@ -8,7 +8,6 @@ the training step. One further checksum covers the whole package, so that no edi
 import ast
 import functools
 import importlib.util
-import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -187,9 +186,8 @@ def _file_of(name: str) -> str | None:
             return file
     parent, _, attribute = name.rpartition(".")
     file_of_parent = _file_of(parent) or ""
-    # Other packages export names lazily, so the result would depend on what has been imported.
     if file_of_parent in (f"{folder}__init__.py" for folder in _COMPONENT_FOLDERS):
-        exported = getattr(sys.modules.get(parent), "__dict__", {}).get(attribute)
+        exported = getattr(importlib.import_module(parent), attribute, None)
         home = str(getattr(exported, "__module__", "")).replace(".", "/") + ".py"
         if home in _SOURCES:
             return home

@@ -16,7 +16,7 @@ from ccl_jax._core.randomness import Stream, generator
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.images import in_memory
 from ccl_jax.data.registry import Request, register
-from ccl_jax.data.sets.folders import FolderImages
+from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.measuring import with_own_constants
 from ccl_jax.data.splits import TEST_SEED
 
@@ -64,7 +64,7 @@ def _load(request: Request, modules: np.ndarray, is_test: np.ndarray) -> Dataset
     return with_own_constants(dataset)
 
 
-def _list_cells(name: str) -> FolderImages:
+def _list_cells(name: str) -> "folders.FolderImages":
     """Lists the files of the package, with the module of each cell as its group."""
     try:
         folder = pathlib.Path(str(importlib.resources.files("elpv_dataset"))) / "data"
@@ -75,7 +75,7 @@ def _list_cells(name: str) -> FolderImages:
     files, probabilities, _ = np.loadtxt(folder / "labels.csv", str, unpack=True)
     labels = (probabilities.astype(float) > 0.5).astype(np.int32)
     modules = np.repeat(np.arange(len(_CELLS)), _CELLS)
-    return FolderImages(tuple(folder / file for file in files), labels, groups=modules)
+    return folders.FolderImages(tuple(folder / file for file in files), labels, groups=modules)
 
 
 def _write_site_folders(root: pathlib.Path, modules_per_site: int = 4) -> None:

@@ -120,7 +120,7 @@ def load_folder(request: Request) -> AnyKind:
     return dataclasses.replace(dataset, notes=dataset.notes + describe_copies(dataset, place))
 
 
-def _list_folder(request: Request, place: pathlib.Path) -> folders.Found:
+def _list_folder(request: Request, place: pathlib.Path) -> "folders.Found":
     columns = (request.label_column, request.group_column, request.site_column)
     layout = folders.Layout(request.labels, *columns, request.skip, request.offer_flags)
     try:
@@ -142,7 +142,7 @@ def _is_table_of_images(request: Request, place: pathlib.Path) -> bool:
         return False
 
 
-def decode_folder(request: Request, found: folders.Found) -> AnyKind:
+def decode_folder(request: Request, found: "folders.Found") -> AnyKind:
     """Builds the dataset of a folder that has been listed, with ImageNet's normalisation."""
     train, test, names, notes, manifest = found
     dataset = dataclasses.replace(
@@ -160,7 +160,7 @@ def decode_folder(request: Request, found: folders.Found) -> AnyKind:
     return dataclasses.replace(dataset, notes=notes, users=train.sites)
 
 
-def _constant_notes(dataset: AnyKind, found: folders.Found) -> tuple[str, ...]:
+def _constant_notes(dataset: AnyKind, found: "folders.Found") -> tuple[str, ...]:
     paths = found.train.paths + found.test.paths
     if isinstance(dataset, Dataset):
         return constant_notes(

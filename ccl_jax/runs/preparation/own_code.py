@@ -7,7 +7,7 @@ import inspect
 import re
 import sys
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
@@ -28,13 +28,18 @@ _OF_METHOD = re.compile("algorithm |loss |compressor |model (?!source )")
 
 def components() -> dict[str, Any]:
     """Returns the builders of all registered components, by names such as "model lenet5"."""
+    return _components(algorithms.REGISTRY, tasks.names())
+
+
+def _components(methods: Iterable[str], task_names: Iterable[str]) -> dict[str, Any]:
+    """Most methods and all tasks are loaded on first use, so a run asks only for its own."""
     return {
-        **{f"algorithm {name}": entry.build for name, entry in algorithms.base.REGISTRY.items()},
+        **{f"algorithm {x}": entry.build for x in methods if (entry := algorithms.base.find(x))},
         **{f"model {name}": build for name, build in models.MODELS.items()},
         **{f"model source {name}": read for name, (read, _) in pretrained.REGISTRY.items()},
         **{f"loss {name}": entry.loss for name, entry in losses.base.REGISTRY.items()},
         **{f"dataset {name}": entry.load for name, entry in datasets.REGISTRY.items()},
-        **{f"task {name}": tasks.get(name).read for name in tasks.names()},
+        **{f"task {x}": task.read for x in task_names if (task := tasks.REGISTRY.get(x))},
         **{f"graph {name}": entry.build for name, entry in graphs.GRAPHS.items()},
         **{f"compressor {name}": entry.build for name, entry in compression.REGISTRY.items()},
         **{f"metric {name}": metric for name, metric in metrics.REGISTRY.items()},
@@ -108,7 +113,7 @@ def source_of(builder: Any) -> str:
 
 
 def _builders(config: Config) -> dict[str, Any]:
-    registered = components()
+    registered = _components([config.algorithm], [config.task] if config.task else [])
     return {name: registered[name] for name in component_names(vars(config)) if name in registered}
 
 

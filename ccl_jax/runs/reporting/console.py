@@ -19,7 +19,7 @@ from typing import Any, TextIO
 import jax
 from tqdm import tqdm
 
-from ccl_jax import algorithms
+from ccl_jax import algorithms, tasks
 from ccl_jax._core import launcher
 from ccl_jax.data.feeds import Feed
 from ccl_jax.devices import hosts
@@ -27,7 +27,6 @@ from ccl_jax.models import model_files, pretrained
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import Run, feeding
 from ccl_jax.runs.storage.signals import nothing_to_save
-from ccl_jax.tasks import tabular
 from ccl_jax.training import loop
 from ccl_jax.training.progress import Progress, Row
 
@@ -233,7 +232,7 @@ class Reporter:
         form = ".1%" if metric.unit == "%" else "#.4g"
         # A real site has the consensus model only at the end.
         shown |= {name: format(row[key], form) for name, key in keys.items() if key in row}
-        if self._run.config.task == tabular.NAME and shown.get("local", "") == shown.get(
+        if self._run.config.task == tasks.TABULAR and shown.get("local", "") == shown.get(
             "consensus"
         ):
             shown = {"loss": shown["loss"], metric.name: shown["consensus"]}
@@ -300,7 +299,7 @@ def what_next_with_model(run: Path, config: Config) -> str:
     chosen = [f"--run={run}", *([] if _is_in_notebook() else extensions()), *model_flag(config)]
     # Of the others, npz needs no package.
     form = "pretrained" if pretrained.source_of(config.model) == "hub" else "npz"
-    if config.task == tabular.NAME:  # Only ONNX includes the preprocessing.
+    if config.task == tasks.TABULAR:  # Only ONNX includes the preprocessing.
         form = "onnx"
     commands = [
         [*launcher.words("predict"), *chosen],

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from ccl_jax import tasks
 from ccl_jax._core import launcher
 from ccl_jax.data import declared_classes
 from ccl_jax.tasks._definition import REGISTRY, Length, PreparedData, ProvisionalEpochs, Task
@@ -27,7 +28,7 @@ from ccl_jax.tasks.tabular.preprocessing import Preprocessing
 from ccl_jax.tasks.tabular.survival import Survival, c_index
 from ccl_jax.training.metrics import BUILT_IN, LOSS, Metric
 
-NAME = "tabular"
+NAME = tasks.TABULAR
 LINEAR = "linear"
 PRIVATE_EPOCHS = 100
 

@@ -2,9 +2,10 @@
 
 import dataclasses
 
+from ccl_jax import tasks
 from ccl_jax.tasks.tabular.preprocessing import Label
 
-NAME = "text"
+NAME = tasks.TEXT
 
 
 @dataclasses.dataclass(frozen=True)

@@ -50,7 +50,7 @@ def all_sets(config: Config, first: AnyDataset | None = None) -> list[AnyDataset
     return [first, *(read_source(config, source, first.image_shape[0]) for source in sources[1:])]
 
 
-def layout(config: Config) -> folders.Layout:
+def layout(config: Config) -> "folders.Layout":
     """Returns how a run reads a user's own images."""
     return folders.Layout(
         config.labels, config.label_column, config.group_column, config.site_column, config.skip
@@ -109,9 +109,9 @@ def read_source(config: Config, source: _Source, beside: int | None = None) -> A
         # What has a size of its own, a pretrained network resizes.
         size = (size or pretrained.image_size(config.model)) if sized else None
     by_site = config.partition == "sites" and name.startswith("folder")
-    columns = layout(config)
+    columns: Config | folders.Layout = config
     if name.startswith("folder") and place and not beside:
-        columns = folders.for_partition(Path(place), columns, config.partition)
+        columns = folders.for_partition(Path(place), layout(config), config.partition)
     of_first: dict[str, Any] = {
         "labels": columns.labels,
         "label_column": config.label_column,

@@ -9,6 +9,15 @@ _predictor, scoring       predictions, and the scores of a stored run
 table_report              report.html and effects.csv of a run on a table
 """
 
-from ccl_jax.runs.adapters.tasks._clients import agent_by_client
-from ccl_jax.runs.adapters.tasks._predictor import TaskPredictor
-from ccl_jax.runs.adapters.tasks._problem import TaskProblem
+from typing import TYPE_CHECKING
+
+from ccl_jax._core import lazy
+
+if TYPE_CHECKING:
+    from ccl_jax.runs.adapters.tasks import reading, table_report
+    from ccl_jax.runs.adapters.tasks._clients import agent_by_client
+    from ccl_jax.runs.adapters.tasks._predictor import TaskPredictor
+    from ccl_jax.runs.adapters.tasks._problem import TaskProblem
+
+
+lazy.attach(__name__)
