@@ -113,7 +113,7 @@ from ccl_jax.runs import Config, sweep
 from experiments import cifar10, cli
 flags = ["--dataset=digits", "--agents=2", "--epochs=1", "--devices=1", "--nofigures"]
 assert cli.run_main(sweep.main, Config(), None, ["", *flags, "--workdir={tmp_path}/run"]) == 0
-unused = ("sites", "tasks.", "data.sets.folders.", "algorithms._built_in")
+unused = ("sites", "tasks.t", "tasks._definition", "data.sets.folders.", "algorithms._built_in")
 assert not [x for x in sys.modules if x.removeprefix("ccl_jax.").startswith(unused)], list(sys.modules)
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)

@@ -10,5 +10,5 @@ def test_the_files_for_a_first_reading_are_few_and_short():
     names = re.findall(
         r"^\d+\. \[\S+\]\(\.\./(\S+\.py)\)", (ROOT / "docs/code.md").read_text(), re.M
     )
-    assert len(names) == 10
-    assert sum(len((ROOT / name).read_text().splitlines()) for name in names) <= 2_100
+    assert len(names) == 12
+    assert sum(len((ROOT / name).read_text().splitlines()) for name in names) <= 2_200

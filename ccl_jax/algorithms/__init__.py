@@ -8,6 +8,7 @@ lists the methods, which are imported when a program needs another one than the 
 from typing import TYPE_CHECKING
 
 from ccl_jax._core import lazy
+from ccl_jax.algorithms import base, quasi_global
 
 if TYPE_CHECKING:
     from ccl_jax.algorithms._built_in import REGISTRY, register
@@ -50,6 +51,10 @@ __all__ = [
     "soap",
 ]
 
-lazy.attach(__name__)
 
-from ccl_jax.algorithms import quasi_global  # noqa: E402 (it needs the attributes)
+def _load_all_methods() -> None:
+    from ccl_jax.algorithms import _built_in
+
+
+base.LOADERS.append(_load_all_methods)
+lazy.attach(__name__)

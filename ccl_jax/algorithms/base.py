@@ -19,7 +19,6 @@ Every leaf of the state is a scalar or leads with the agents axis. All talking g
 """
 
 import dataclasses
-import importlib
 import inspect
 import itertools
 from collections.abc import Callable, Mapping
@@ -282,6 +281,9 @@ class Created(Algorithm):
 
 REGISTRY: dict[str, Method] = {}
 
+LOADERS: list[Callable[[], None]] = []
+"""Functions that register further methods. They are called if a name is not yet in the registry."""
+
 
 def register(
     name: str,
@@ -414,7 +416,8 @@ def get(name: str) -> Method:
 def find(name: str) -> Method | None:
     """Like `get`, but returns None for an unknown name."""
     if name not in REGISTRY:
-        importlib.import_module("ccl_jax.algorithms._built_in")
+        for load in LOADERS:
+            load()
     return REGISTRY.get(name)
 
 

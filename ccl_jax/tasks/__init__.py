@@ -14,6 +14,7 @@ text/                  the built-in task for a user's texts
 from typing import TYPE_CHECKING
 
 from ccl_jax._core import lazy
+from ccl_jax.tasks._names import TABULAR, TEXT
 
 if TYPE_CHECKING:
     from ccl_jax.tasks import heart, shakespeare, tabular, text
@@ -34,8 +35,5 @@ if TYPE_CHECKING:
     from ccl_jax.tasks._reading import Site, load
 
 __all__ = ["Task", "TaskData", "get", "names", "register"]
-
-TABULAR, TEXT = "tabular", "text"
-"""The names of two built-in tasks, which can be compared without loading their code."""
 
 lazy.attach(__name__)

@@ -134,7 +134,7 @@ def _is_removed(inherited: Value, layer: Layer, algorithm: str | None) -> bool:
     name = key.removeprefix(HPARAM)
     if "algorithm" not in origin.settings:
         return not _accepts(algorithm, name)
-    method = algorithms.REGISTRY.get(algorithm or "")
+    method = algorithms.base.find(algorithm) if algorithm else None
     is_shared = method is not None and name in method.hyperparameters
     return origin.settings["algorithm"] != algorithm and not is_shared
 
@@ -146,7 +146,7 @@ def _names_optimizer_without_momentum(layer: Layer) -> bool:
 
 
 def _accepts(algorithm: str | None, hyperparameter: str) -> bool:
-    method = algorithms.REGISTRY.get(algorithm or "")
+    method = algorithms.base.find(algorithm) if algorithm else None
     if method is None or signatures.takes_any(method.build):
         return True
     return hyperparameter in method.hyperparameters

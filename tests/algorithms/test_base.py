@@ -26,7 +26,7 @@ def test_the_base_methods_have_names_and_say_what_they_are():
 
 def test_methods_are_imported_after_what_they_use():
     """A method written as an extension, with `algorithms.register`, then works in the package, too."""
-    names = list(vars(algorithms))  # In the order of definition.
+    names = list(vars(algorithms._built_in))  # In the order of definition.
     assert names.index("register") < names.index("adagossip")
 
 

@@ -93,7 +93,7 @@ def test_only_the_used_definitions_of_a_notebook_count(old, new, is_same, monkey
 def test_a_run_resumes_after_a_comment_but_not_after_an_edit(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     config = Config(algorithm="mine", agents=2, partition="iid", workdir=str(tmp_path / "run"))
-    builtin = dict(algorithms.base.REGISTRY)
+    builtin = dict(algorithms.REGISTRY)
 
     def prepare(helper, resume):
         (tmp_path / "base_method.py").write_text(helper)

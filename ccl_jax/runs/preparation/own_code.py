@@ -113,8 +113,10 @@ def source_of(builder: Any) -> str:
 
 
 def _builders(config: Config) -> dict[str, Any]:
-    registered = _components([config.algorithm], [config.task] if config.task else [])
-    return {name: registered[name] for name in component_names(vars(config)) if name in registered}
+    names = component_names(vars(config))
+    task_names = [name.removeprefix("task ") for name in names if name.startswith("task ")]
+    registered = _components([config.algorithm], task_names)
+    return {name: registered[name] for name in names if name in registered}
 
 
 def _module_of(value: Any) -> Any:

@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from ccl_jax import tasks
 from ccl_jax._core import launcher
 from ccl_jax.data import declared_classes
 from ccl_jax.tasks._definition import REGISTRY, Length, PreparedData, ProvisionalEpochs, Task
+from ccl_jax.tasks._names import TABULAR
 from ccl_jax.tasks._reading import Site
 from ccl_jax.tasks.tabular import schema as schemas
 from ccl_jax.tasks.tabular.model import (
@@ -28,7 +28,7 @@ from ccl_jax.tasks.tabular.preprocessing import Preprocessing
 from ccl_jax.tasks.tabular.survival import Survival, c_index
 from ccl_jax.training.metrics import BUILT_IN, LOSS, Metric
 
-NAME = tasks.TABULAR
+NAME = TABULAR
 LINEAR = "linear"
 PRIVATE_EPOCHS = 100
 

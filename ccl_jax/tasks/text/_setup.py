@@ -2,10 +2,10 @@
 
 import dataclasses
 
-from ccl_jax import tasks
+from ccl_jax.tasks._names import TEXT
 from ccl_jax.tasks.tabular.preprocessing import Label
 
-NAME = tasks.TEXT
+NAME = TEXT
 
 
 @dataclasses.dataclass(frozen=True)
