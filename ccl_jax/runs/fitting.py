@@ -256,7 +256,8 @@ class Fitter:
 
     def _prepare_evaluation(self, state: TrainState) -> None:
         run, models = self.run, self.models_of(state)
-        if run.untrained is None:  # Otherwise, the untrained model has been evaluated.
+        # An evaluation of the untrained model has compiled the same programs, and sites have their own.
+        if run.untrained is None and run.data.location.shares_models:
             run.evaluation.evaluator.prepare(models)
         if self._final_gossip is not None:
             self._final_gossip.lower(models, state.step).compile()
