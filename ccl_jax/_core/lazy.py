@@ -8,6 +8,8 @@ from importlib.machinery import PathFinder
 from types import ModuleType
 from typing import Any
 
+from ccl_jax._core import syntax
+
 
 def attach(module_name: str) -> None:
     """Gives a module its submodules as attributes, and the names that it imports `if TYPE_CHECKING`.
@@ -37,9 +39,11 @@ def _imported_for_type_checking(module: ModuleType) -> dict[str, tuple[str, str]
     """Returns the module and the original name of each import."""
     if not hasattr(module, "TYPE_CHECKING"):
         return {}
+    tree = syntax.parse(inspect.getsource(module).encode())
+    assert tree is not None
     return {
         alias.asname or alias.name: (statement.module, alias.name)
-        for block in ast.parse(inspect.getsource(module)).body
+        for block in tree.body
         if isinstance(block, ast.If) and ast.unparse(block.test) == "TYPE_CHECKING"
         for statement in block.body
         if isinstance(statement, ast.ImportFrom) and statement.module

@@ -186,7 +186,7 @@ def _file_of(name: str) -> str | None:
             return file
     parent, _, attribute = name.rpartition(".")
     file_of_parent = _file_of(parent) or ""
-    if file_of_parent in (f"{folder}__init__.py" for folder in _COMPONENT_FOLDERS):
+    if f"{parent.replace('.', '/')}/" in _COMPONENT_FOLDERS:
         exported = getattr(importlib.import_module(parent), attribute, None)
         home = str(getattr(exported, "__module__", "")).replace(".", "/") + ".py"
         if home in _SOURCES:
