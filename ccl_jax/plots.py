@@ -255,7 +255,7 @@ def accuracy_curves(
         "local": "agents' own models (mean; band: min to max)",
         "consensus": "consensus model",
     }
-    keys = f"local_{metric}_min", f"local_{metric}_max", f"consensus_{metric}"
+    keys = [f"local_{metric}_{part}" for part in ("mean", "min", "max")] + [f"consensus_{metric}"]
     if all(len({row.get(key) for key in keys}) == 1 for rows in runs.values() for row in rows):
         panels = {"consensus": "the model that all agents share"}
     beside = len(runs) > 4  # A legend of more lines would hide the curves.
