@@ -120,7 +120,7 @@ class TrainingSettings:
     seed: int = of_training(0, "random seed", ranges.SEED)
     seeds: int = of_training(
         1,
-        "number of runs, with seeds SEED, SEED + 1 ..., each in its own directory seed-N",
+        "number of runs, with seeds SEED, SEED + 1 ..., each in WORKDIR/seed-N",
         ranges.between(1, 1000),
         may_differ=True,
     )
