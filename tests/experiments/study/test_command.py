@@ -18,15 +18,7 @@ from ccl_jax.runs.preparation import feeding
 from experiments import digits
 from experiments.study import _scheduling, catalogue, claims, command, records, run_identity
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
-from tests.support.methods import SYNCHRONOUS
 from tests.support.studies import SMALL, fake_record
-
-
-def test_orthogonality_has_every_method_of_the_registry_that_sends_something():
-    plan = catalogue.load("orthogonality")
-    used = {job.config.algorithm for job in plan.jobs()}
-    # After an exact average, all agents have the same model, so the model-variant loss is 0.
-    assert used == set(SYNCHRONOUS) - {"isolated", "tree-all-reduce", "diloco"}
 
 
 def test_a_method_is_stronger_than_the_cell_and_the_cell_than_the_data(write):
@@ -115,10 +107,10 @@ def test_identities_of_all_records_are_those_of_their_settings():
 @pytest.mark.parametrize(
     "flags, message",
     [
-        ([], "--study is required. Pass a .toml plan or one of: ablation"),
+        ([], "--study is required. Pass a .toml plan or one of: ccl_cost"),
         (["--study=first_tree"], "did you mean 'first_three'"),
-        (["--study=agents", "--data=mnist"], "unknown dataset of this study 'mnist'"),
-        (["--study=agents", "--seeds=a"], "must be a non-empty list of integers"),
+        (["--study=rounds", "--data=mnist"], "unknown dataset of this study 'mnist'"),
+        (["--study=rounds", "--seeds=a"], "must be a non-empty list of integers"),
         (
             ["--study=first_three", "--seeds=0,1,0"],
             "seeds contains 0 more than once. Remove the duplicates.",

@@ -167,7 +167,7 @@ def test_the_command_of_ones_own_study_names_its_files(write, tmp_path, registri
     commands.parse(values, ["study", *asked])
     assert shlex.split(command.requested(values).options) == asked
     # Another study in the same process does not need it.
-    assert catalogue.load("agents").options == "--study=agents"
+    assert catalogue.load("rounds").options == "--study=rounds"
 
 
 def test_a_file_with_a_byte_order_mark(tmp_path):

@@ -31,7 +31,7 @@ def check_method(name, hyperparameters, *of_graph):
     method.check(graph(*of_graph, method.stochastic), **dict(hyperparameters))
 
 
-@pytest.mark.slow_except("ablation-digits")
+@pytest.mark.slow_except("first_three-digits")
 @pytest.mark.parametrize("name, where", ALL)
 def test_every_study_file_expands_to_runs_that_can_be_made(name, where):
     plan = catalogue.load(name, where)

@@ -298,7 +298,7 @@ def test_ctrl_c_ends_all_pages(tmp_path, monkeypatch):
 
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
-        line = "- this page: python -m experiments.report --study=agents\n"
+        line = "- this page: python -m experiments.report --study=rounds\n"
         (tmp_path / name / "results.md").write_text(line)
     monkeypatch.setattr(command, "requested_studies", interrupted)
     assert report.main(["report", "--all", f"--results={tmp_path}"]) == 130
@@ -308,14 +308,14 @@ def test_a_list_of_datasets_writes_a_page_for_each(tmp_path, capsys, monkeypatch
     monkeypatch.setattr(figures, "of_page", lambda found: [])
     names = ["cifar10-mild", "cifar10"]
     for name in names:
-        jobs = catalogue.load("cifar10_small", name).jobs()
-        records.write(tmp_path / f"cifar10_small-{name}/runs.jsonl", map(made_up, jobs))
-    flags = ["--study=cifar10_small", f"--data={','.join(names)}", f"--results={tmp_path}"]
+        jobs = catalogue.load("ccl_verdict", name).jobs()
+        records.write(tmp_path / f"ccl_verdict-{name}/runs.jsonl", map(made_up, jobs))
+    flags = ["--study=ccl_verdict", f"--data={','.join(names)}", f"--results={tmp_path}"]
     assert report.main(["report", *flags]) == 0
-    pages = [tmp_path / f"cifar10_small-{name}/results.md" for name in names]
+    pages = [tmp_path / f"ccl_verdict-{name}/results.md" for name in names]
     assert capsys.readouterr().out.split() == list(map(str, pages))
     for name, file in zip(names, pages, strict=True):
-        assert f"experiments.report --study=cifar10_small --data={name} " in file.read_text()
+        assert f"experiments.report --study=ccl_verdict --data={name} " in file.read_text()
         assert "Accuracy is measured on all test images of cifar10." in file.read_text()
 
 
