@@ -10,7 +10,7 @@ Record = dict[str, Any]
 
 _SETTINGS = ("kind", "sites", "layers", "steps")
 
-# The heading and the format of each cost. PyTorch does not report its traffic.
+# The heading and the format of each cost.
 _COSTS = {
     "seconds": ("processor seconds per step", ".3f"),
     "gigabytes": ("peak memory, GB", ".2f"),
@@ -30,8 +30,8 @@ def costs(records: Sequence[Record]) -> Table:
     for case, cost in medians.items():
         row = list(case)
         for name, (_, style) in _COSTS.items():
-            cell = format(cost[name], style) if name in cost else ""
-            if cost is not first and name in cost and name in first:
+            cell = format(cost[name], style)
+            if cost is not first:
                 cell += f" ({cost[name] / first[name]:.2f})"
             row.append(cell)
         rows.append(row)

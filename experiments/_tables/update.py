@@ -25,8 +25,6 @@ from experiments._tables import (
 )
 from experiments.benchmark import compression
 from experiments.benchmark.clock import command as clock
-from experiments.benchmark.many_sites import command as many_sites
-from experiments.benchmark.slow_links import command as slow_links
 from experiments.study.outcome import Table
 from experiments.study.table_formats import markdown
 
@@ -54,9 +52,6 @@ TABLES: dict[str, Callable[..., Table]] = {
     "published": accuracy.published,
     "site_costs": lambda path: sites.costs(sources.read(path)),
     "situations": accuracy.situations,
-    "many_sites_compressed": lambda path: many_sites.table_of_compression(sources.read(path)),
-    "many_sites": lambda path: many_sites.table(sources.read(path)),
-    "slow_links": lambda path: slow_links.table(sources.read(path)),
     "steps": speed.steps,
 }
 GENERATED = re.compile(r"^(<!-- table: (.+) -->)(?:\n+\|.*(?:\n\|.*)*)?", re.MULTILINE)

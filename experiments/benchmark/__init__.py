@@ -1,1 +1,1 @@
-"""Speed: steps, whole runs and the PyTorch loop beside them."""
+"""The measurements that the manual quotes, other than those of studies."""

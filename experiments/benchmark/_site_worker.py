@@ -1,8 +1,6 @@
 """One process of the benchmark in `_sites`, which prints its cost as JSON.
 
-    python -P _site_worker.py KIND RANK LAYERS STEPS FOLDER PORT
-
-PyTorch may be installed in another environment, so each kind imports only what it needs.
+python -P _site_worker.py KIND RANK LAYERS STEPS FOLDER
 """
 
 import json
@@ -13,7 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import jax
 import numpy as np
+import optax
+
+import ccl_jax
 
 WIDTH, BATCH_SIZE, LEARNING_RATE = 2048, 256, 1e-4
 WARMUP_STEPS = 5
@@ -24,35 +26,6 @@ def initial_weights(layers: int) -> list[np.ndarray]:
     random = np.random.default_rng(0)
     scale = np.float32(WIDTH**-0.5)
     return [scale * random.standard_normal((WIDTH, WIDTH), np.float32) for _ in range(layers)]
-
-
-def train_with_torch(
-    rank: int,
-    sites: int,
-    layers: int,
-    steps: int,
-    port: int,
-    data: np.ndarray,
-    tick: Callable[[], None],
-) -> None:
-    """Trains with DistributedDataParallel, without TLS or checkpoints."""
-    import torch
-
-    torch.set_num_threads(1)
-    address = f"tcp://127.0.0.1:{port}"
-    torch.distributed.init_process_group("gloo", init_method=address, rank=rank, world_size=sites)
-    model = torch.nn.Sequential()
-    for _ in range(layers):
-        model.extend([torch.nn.Linear(WIDTH, WIDTH, bias=False), torch.nn.Tanh()])
-    parallel = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
-    optimizer = torch.optim.AdamW(parallel.parameters(), LEARNING_RATE, fused=True)
-    inputs, targets = torch.from_numpy(data)
-    for _ in range(steps):
-        optimizer.zero_grad()
-        torch.nn.functional.mse_loss(parallel(inputs), targets).backward()
-        optimizer.step()
-        tick()
-    torch.distributed.destroy_process_group()
 
 
 def train_at_site(
@@ -66,10 +39,6 @@ def train_at_site(
     tick: Callable[[], None],
 ) -> int:
     """Trains with plain sums, secure sums or gossip, and returns the bytes that the site sent."""
-    import jax
-    import optax
-
-    import ccl_jax
 
     def model(weights: list[jax.Array], x: jax.Array) -> jax.Array:
         for matrix in weights:
@@ -107,7 +76,7 @@ def train_at_site(
 def main() -> None:
     """Prints the processor seconds per step after the warm-up, the peak memory and the traffic."""
     kind, folder = sys.argv[1], Path(sys.argv[5])
-    rank, layers, steps, port = (int(sys.argv[k]) for k in (2, 3, 4, 6))
+    rank, layers, steps = map(int, sys.argv[2:5])
     sites = (folder / "sites.toml").read_text().count("[[site]]")
     data = np.random.default_rng(rank + 1).standard_normal((2, BATCH_SIZE, WIDTH), np.float32)
     times: list[float] = []
@@ -115,12 +84,8 @@ def main() -> None:
     def tick() -> None:
         times.append(time.process_time())
 
-    cost: dict[str, float] = {}
-    if kind == "pytorch":
-        train_with_torch(rank, sites, layers, steps, port, data, tick)
-    else:
-        sent = train_at_site(kind, rank, sites, layers, steps, folder, data, tick)
-        cost["megabytes_sent"] = sent / steps / 1e6
+    sent = train_at_site(kind, rank, sites, layers, steps, folder, data, tick)
+    cost = {"megabytes_sent": sent / steps / 1e6}
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     cost["seconds"] = (times[-1] - times[WARMUP_STEPS - 1]) / (len(times) - WARMUP_STEPS)
     cost["gigabytes"] = peak * (1 if sys.platform == "darwin" else 1024) / 1e9

@@ -1,13 +1,11 @@
-"""Compares the cost of `train_at_site` with that of PyTorch's DistributedDataParallel, or among methods.
+"""Compares the cost of `train_at_site` with plain sums, with secure sums and with gossip.
 
     python -m experiments.benchmark._sites
-    python -m experiments.benchmark._sites --kinds tree-all-reduce gossip --steps 40 400 --rounds 1
-    python -m experiments.benchmark._sites --kinds tree-all-reduce secure-sums --sites 3
+    python -m experiments.benchmark._sites --kinds tree-all-reduce gossip --sites=2 --rounds=1
 
 Processes on 127.0.0.1 train a multilayer perceptron with AdamW. Each layer has 4.2 million parameters.
 The cases alternate, and each reports the largest cost of its processes. The kind secure-sums is
-tree-all-reduce with secure sums. If PyTorch is in another environment, set CCL_TORCH_PYTHON to its
-interpreter.
+tree-all-reduce with secure sums.
 """
 
 import argparse
@@ -29,7 +27,7 @@ from experiments._tables import sites as tables
 from experiments.benchmark import _site_worker
 from experiments.study.table_formats import markdown
 
-KINDS = ("pytorch", "tree-all-reduce", "gossip", "secure-sums")
+KINDS = ("tree-all-reduce", "secure-sums", "gossip")
 
 
 class Case(NamedTuple):
@@ -47,17 +45,13 @@ class Case(NamedTuple):
 
 def measure(case: Case) -> list[dict[str, float]]:
     """Runs all processes of a case, and returns the costs of each."""
-    python = sys.executable
-    if case.kind == "pytorch":
-        python = os.environ.get("CCL_TORCH_PYTHON", python)
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        ports = free_ports(case.sites)
-        write_site_file(Path(folder), ports)
+        write_site_file(Path(folder), free_ports(case.sites))
         workers = []
-        on_cpu = os.environ | {"JAX_PLATFORMS": "cpu"}  # PyTorch's processes also use the CPU.
+        on_cpu = os.environ | {"JAX_PLATFORMS": "cpu"}
         for rank in range(case.sites):
-            arguments = (case.kind, rank, case.layers, case.steps, folder, ports[0])
-            command = [python, "-P", _site_worker.__file__, *map(str, arguments)]
+            arguments = (case.kind, rank, case.layers, case.steps, folder)
+            command = [sys.executable, "-P", _site_worker.__file__, *map(str, arguments)]
             worker = subprocess.Popen(command, stdout=subprocess.PIPE, env=on_cpu)
             workers.append(stack.enter_context(worker))
             stack.callback(workers[-1].kill)
@@ -95,9 +89,9 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument(
-        "--kinds", nargs="+", choices=KINDS, default=KINDS[:2], help="programs to run"
+        "--kinds", nargs="+", choices=KINDS, default=KINDS[:2], help="methods to compare"
     )
-    parser.add_argument("--sites", type=int, default=2, help="processes per case; default: 2")
+    parser.add_argument("--sites", type=int, default=3, help="processes per case; default: 3")
     parser.add_argument(
         "--layers", nargs="+", type=int, default=[6], help="model sizes; default: 6"
     )

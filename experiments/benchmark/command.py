@@ -13,11 +13,6 @@ rate of a large matrix product.
 
 Other modes:
 
-    --scaling      times CCL, and gossip alone, for 8, 16, ... --max_agents agents
-    --profile      reports CPU time by layer; "arithmetic" is the time that one pass of a layer's
-                   convolutions would take at the rate of a large matrix product
-    --whole        times complete CCL runs with an empty and a filled compilation cache; with --scaling,
-                   for 16 to 1000 agents
     --features     times each feature's command and function, at a usual size and at ten times that size
     --compile_for  compiles a step for an accelerator without needing one, such as tpu:v5e:2x4 (pip
                    install 'jax[tpu]') or gpu:h100:8 (pip install 'jax[cuda12]'), and reports memory,
@@ -44,10 +39,8 @@ from experiments import cli
 from experiments._support import commands, machine, workload
 from experiments._support.commands import FlagValues
 from experiments._support.workload import CCL, METHODS, STEP, Program
-from experiments.benchmark import compiled, profile, record, whole
+from experiments.benchmark import compiled, record
 from experiments.benchmark.features import timing
-
-FIRST_SCALE = 8
 
 # The largest difference from PyTorch's update, relative to its norm. bfloat16 rounds every activation
 # by up to 0.4%, and the two libraries round at different places.
@@ -67,10 +60,6 @@ TABLES = {
             "--topology=dyck --agents=32",
             "--topology=circulant-torus --agents=32",
         )
-    ),
-    "scaling": (
-        "--scaling --repeats=9",
-        "--scaling --batch_size=8 --max_agents=1024 --repeats=3 --steps=1",
     ),
     "chips": tuple(
         f"--model={model} --compile_for={chips}"
@@ -108,18 +97,12 @@ def define_flags() -> flags.FlagValues:
     flags.DEFINE_integer("steps", 2, "training steps per measurement", **count)
     flags.DEFINE_bool("torch", True, "compare with PyTorch if it is installed", **here)
     flags.DEFINE_integer("torch_threads", os.cpu_count(), "number of PyTorch threads", **count)
-    flags.DEFINE_bool("scaling", False, "measure increasing numbers of agents", **here)
-    text = "with --scaling: largest number of agents"
-    flags.DEFINE_integer("max_agents", 64, text, lower_bound=FIRST_SCALE, **here)
-    flags.DEFINE_bool("profile", False, "report the time per layer (CPU only)", **here)
     text = "compile for this accelerator instead of timing, e.g. tpu:v5e:2x4"
     flags.DEFINE_string("compile_for", None, text, **here)
     text = "with --compile_for: number of classes"
     flags.DEFINE_integer("classes", workload.CLASSES, text, lower_bound=2, **here)
     text = "with --compile_for: choose --agents_at_once for this many GB of usable memory per chip"
     flags.DEFINE_float("memory_gb", None, text, **here)
-    flags.DEFINE_bool("whole", False, "time complete runs, including start-up", **here)
-    flags.DEFINE_string("data_dir", None, "with --whole: Fashion-MNIST directory", **here)
     text = f"time these features, or all: {', '.join(timing.FEATURES)}"
     flags.DEFINE_list("features", None, text, **here)
     flags.DEFINE_enum("table", None, list(TABLES), "table to measure", **here)
@@ -207,22 +190,6 @@ def compare(values: flags.FlagValues, config: Config) -> None:
     print(record.table("method", rows))
 
 
-def show_profiles(values: flags.FlagValues, config: Config) -> None:
-    """Where the time of a step goes, for QG-DSGDm-N and CCL."""
-    methods = ("qg-dsgdm-n", "ccl")
-    runs = {name: workload.prepare(config.replace(**METHODS[name])) for name in methods}
-    if runs["ccl"].plan.platform != "cpu":
-        raise ValueError("--profile supports only CPUs. On other devices, use jax.profiler.")
-    log = record.make_log(values)
-    print(title(runs["ccl"]))
-    limit = profile.at_full_speed(runs["ccl"], workload.matmul_gflops(config.dtype))
-    for method, run in runs.items():
-        found = profile.seconds(Program(run), values.steps) + limit
-        by_place = {f"{layer}, {column}": time for (layer, column), time in found.items()}
-        log("profile", run, method=method, seconds=by_place)
-        print(f"\n{method}\n{profile.table(found)}")
-
-
 def why_not_torch(run: Run) -> str | None:
     """Why this cannot be compared with PyTorch; None if it can."""
     if importlib.util.find_spec("torch") is None:
@@ -296,32 +263,6 @@ def difference(start: dict, ours: dict, theirs: dict, dtype: str = "float32") ->
     return error
 
 
-def compare_scales(values: flags.FlagValues, config: Config) -> None:
-    """CCL's step at growing numbers of agents, and gossip alone, each in turns."""
-    sizes = [FIRST_SCALE]
-    while 2 * sizes[-1] <= values.max_agents:
-        sizes.append(2 * sizes[-1])
-    # The largest first, as JAX starts with its number of devices.
-    runs = [workload.prepare(config.replace(agents=n, **CCL)) for n in reversed(sizes)][::-1]
-    log, programs = record.make_log(values), {str(run.config.agents): Program(run) for run in runs}
-    contenders = {agents: program.run for agents, program in programs.items()}
-    times = workload.alternate(contenders, values.repeats, values.steps)
-    rows = {}
-    for agents, seconds in times.items():
-        program = programs[agents]
-        run = program.prepared
-        topology = run.network.topology
-        edges = {"edges": int(topology.mask[0].sum())}
-        fields = edges | seconds.row() | {"seconds_an_agent": seconds.median / topology.agents}
-        rows[agents] = log("scaling", run, method="ccl", **fields, **program.facts())
-        gossip = workload.gossip_programs(topology, program.parameters())
-        for way, alone in workload.alternate(gossip, values.repeats, values.steps).items():
-            log("gossip", run, way=way, **edges, **alone.row())
-            rows[agents][f"seconds_{way}"] = alone.median
-    print(title(runs[-1]))
-    print(record.table("agents", rows))
-
-
 def title(run: Run) -> str:
     """One line that says what was measured on what."""
     config, plan = run.config, run.plan
@@ -336,12 +277,6 @@ def title(run: Run) -> str:
 _KINDS: dict[str, tuple[Callable[[flags.FlagValues, Config], None], tuple[str, ...]]] = {
     "table": (make_table, ()),
     "features": (lambda values, _: timing.measure_all(values), ()),
-    "whole": (lambda values, _: whole.measure_all(values), ("data_dir", "scaling")),
     "compile_for": (compiled.compile_for, (*_STEP, *compiled.SETTINGS, "classes", "memory_gb")),
-    "profile": (show_profiles, (*_STEP, "steps")),
-    "scaling": (
-        compare_scales,
-        (*(set(_STEP) - {"agents"}), "max_agents", "repeats", "steps", "torch"),
-    ),
     "": (compare, (*_STEP, "repeats", "steps", "torch", "torch_threads", "cross_neighbors")),
 }

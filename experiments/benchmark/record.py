@@ -20,25 +20,16 @@ Log = Callable[..., dict[str, Any]]
 
 # Of all tables: a column's heading, the field that it shows, by what that is multiplied, and its format.
 COLUMNS = (
-    ("edges", "edges", 1, "d"),
-    ("total s", "seconds_total", 1, ".1f"),
-    ("CPU s", "cpu_seconds", 1, ".1f"),
-    ("first step s", "seconds_first_step", 1, ".1f"),
     ("ms per step", "seconds_median", 1e3, ".1f"),
     ("min", "seconds_min", 1e3, ".1f"),
     ("max", "seconds_max", 1e3, ".1f"),
     ("CPU ms", "cpu_seconds_median", 1e3, ".1f"),
-    ("ms per agent", "seconds_an_agent", 1e3, ".2f"),
     ("/ QG", "ratio_to_qg", 1, ".2f"),
     ("/ torch", "ratio_to_torch", 1, ".2f"),
     ("GFLOP/s", "gflops", 1, ".1f"),
     ("of matmul", "matmul_share", 1, ".1%"),
-    ("start s", "seconds_start", 1, ".1f"),
     ("trace s", "seconds_trace", 1, ".1f"),
     ("compile s", "seconds_compile", 1, ".1f"),
-    ("steps s", "seconds_steps", 1, ".1f"),
-    ("evaluation s", "seconds_evaluation", 1, ".1f"),
-    ("other s", "seconds_rest", 1, ".1f"),
     ("executable MB", "program_bytes", 1e-6, ".0f"),
     ("agents at once", "agents_at_once", 1, "d"),
     ("chip MB", "chip_bytes", 1e-6, ".1f"),
@@ -48,8 +39,6 @@ COLUMNS = (
     ("M cycles", "cycles", 1e-6, ".2f"),
     ("collectives", "collective_count", 1, "d"),
     ("collective KB", "collective_bytes", 1e-3, ".0f"),
-    ("dense gossip ms", "seconds_dense", 1e3, ".1f"),
-    ("sparse gossip ms", "seconds_sparse", 1e3, ".1f"),
 )
 
 

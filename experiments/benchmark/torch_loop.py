@@ -139,7 +139,8 @@ class Loop:
 
     def __init__(self, program: Program, start: dict, form: str = "eager") -> None:
         self._config, topology = program.prepared.config, program.prepared.network.topology
-        self._model, arrays, images = self.load(program, start)
+        self._model = MODELS[self._config.model]
+        arrays = to_torch(self._config.model, start, leading=1)
         self._shapes = {name: x.shape[1:] for name, x in arrays.items()}
         flat = [np.reshape(x, (len(x), -1)) for x in arrays.values()]
         self._params = torch.from_numpy(np.concatenate(flat, axis=1))
@@ -148,7 +149,7 @@ class Loop:
         rows = zip(topology.neighbors[0], topology.mask[0], strict=True)
         self._neighbors = [row[mask].tolist() for row, mask in rows]
         # Ours are [agents, batch, H, W, C], which PyTorch calls channels-last.
-        self._images = torch.from_numpy(np.array(images)).movedim(-1, 2)
+        self._images = torch.from_numpy(np.array(program.batch.inputs)).movedim(-1, 2)
         if not FORMS[form].channels_last:
             self._images = self._images.contiguous()
         self._labels = torch.from_numpy(np.array(program.batch.labels, np.int64))
@@ -157,11 +158,6 @@ class Loop:
             # Fixed shapes give the fastest code; loops side by side would otherwise share dynamic ones.
             build = functools.partial(torch.compile, dynamic=False)
             self._loss, self._features = build(self._loss), build(self._features)
-
-    def load(self, program: Program, start: dict) -> tuple[Model, dict, Any]:
-        """The model, its parameters by name, `[agents, ...]`, and the images that it is given."""
-        name = self._config.model
-        return MODELS[name], to_torch(name, start, leading=1), program.batch.inputs
 
     def run(self, steps: int) -> Tensor:
         """Takes steps; returns the agents' losses in the last."""

@@ -84,7 +84,7 @@ def test_killing_a_site_with_a_large_model_does_not_change_the_result(kind, tmp_
     metrics = tmp_path / "site0/metrics.jsonl"
 
     def start_worker(sites, rank):
-        words = map(str, [kind, rank, 1, 30, tmp_path, 0])
+        words = map(str, [kind, rank, 1, 30, tmp_path])
         sites.run(names[rank], [sys.executable, "-P", _site_worker.__file__, *words])
 
     models = []

@@ -23,10 +23,10 @@ def prepared(method, **settings):
     return workload.prepare(STEP.replace(batch_size=2, devices=1, **METHODS[method], **settings))
 
 
-def run(tmp_path, *given, quick=QUICK):
+def run(tmp_path, *given):
     """Exit code and JSON lines."""
     output = tmp_path / "results" / "lines.jsonl"
-    code = command.main(["benchmark", *quick, f"--output={output}", *given])
+    code = command.main(["benchmark", *QUICK, f"--output={output}", *given])
     return code, [json.loads(line) for line in output.read_text().splitlines()]
 
 
@@ -66,22 +66,6 @@ def test_methods_and_pytorch_side_by_side(tmp_path, capsys):
         assert "Skipping the comparison with PyTorch: it is not installed" in printed
 
 
-@pytest.mark.slow
-def test_where_the_time_of_a_step_goes(tmp_path, capsys):
-    """Passes and layers that there are have times; only CCL has cross-features."""
-    quick = [flag for flag in QUICK if "repeats" not in flag]
-    code, lines = run(tmp_path, "--model=digits-cnn", "--profile", quick=quick)
-    assert code == 0 and [line["method"] for line in lines] == ["qg-dsgdm-n", "ccl"]
-    plain, ccl = (line["seconds"] for line in lines)
-    assert {"conv1, forward", "conv2, by image", "conv2, by kernel", "head, other"} <= plain.keys()
-    assert {place for place in ccl if "cross-features" in place} >= {"conv1, cross-features"}
-    assert "cross-features" not in "".join(plain)
-    # Multiply-adds of an image: 64 * 9 * 16 and 16 * 9 * 16 * 64.
-    np.testing.assert_allclose(plain["conv2, arithmetic"], 16 * plain["conv1, arithmetic"])
-    printed = capsys.readouterr().out
-    assert "ms of all threads" in printed and "outside of layers" in printed
-
-
 def test_why_there_is_no_comparison(monkeypatch):
     work = prepared("ccl", agents=3, norm="group")
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
@@ -90,18 +74,6 @@ def test_why_there_is_no_comparison(monkeypatch):
     pytest.importorskip("torch")
     for other in (work, prepared("ccl", agents=3, model="vgg11")):
         assert "the loop supports only lenet5, " in command.why_not_torch(other)
-
-
-@pytest.mark.slow
-def test_scaling(tmp_path, capsys):
-    flags = ("--model=digits-cnn", "--scaling", "--max_agents=15", "--devices=8")
-    code, lines = run(tmp_path, *flags, quick=QUICK[2:])
-    assert code == 0
-    assert [line["kind"] for line in lines] == ["scaling", "gossip", "gossip"]
-    assert lines[0]["agents"] == 8 and lines[0]["edges"] == 16
-    np.testing.assert_allclose(lines[0]["seconds_an_agent"], lines[0]["seconds_median"] / 8)
-    assert [line["way"] for line in lines[1:]] == ["dense", "sparse"]
-    assert "sparse" in capsys.readouterr().out
 
 
 @pytest.mark.slow
@@ -201,11 +173,7 @@ def test_ratios_are_taken_round_by_round():
         ("--topology=rign", "ring"),
         ("--output=/dev/null/x", "/dev/null is not writable. Choose another"),
         ("more", "'more' is not a flag"),
-        ("--max_agents=8", "--max_agents has no effect without --scaling. Remove it."),
-        ("--data_dir=.", "--data_dir has no effect without --whole"),
-        ("--scaling", "--agents has no effect with --scaling"),
         ("--table=steps", "--agents has no effect with --table"),
-        ("--whole", "--agents has no effect with --whole"),
         ("--algorithm=d2", "--algorithm has no effect without --compile_for"),
     ],
 )

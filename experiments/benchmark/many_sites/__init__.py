@@ -1,1 +1,0 @@
-"""Times a step of many sites over slow links, with ccl_jax and with PyTorch."""
