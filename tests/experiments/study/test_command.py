@@ -107,7 +107,7 @@ def test_identities_of_all_records_are_those_of_their_settings():
 @pytest.mark.parametrize(
     "flags, message",
     [
-        ([], "--study is required. Pass a .toml plan or one of: ccl_cost"),
+        ([], "--study is required. Pass a .toml plan or one of: ablation"),
         (["--study=first_tree"], "did you mean 'first_three'"),
         (["--study=rounds", "--data=mnist"], "unknown dataset of this study 'mnist'"),
         (["--study=rounds", "--seeds=a"], "must be a non-empty list of integers"),
