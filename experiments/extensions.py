@@ -7,6 +7,7 @@ from pathlib import Path
 
 from ccl_jax._core import user_imports
 from ccl_jax.models import model_files
+from ccl_jax.runs import inputs
 
 # What has been run in this process, as it was given; workers of a study run the same.
 LOADED: list[str] = []
@@ -14,15 +15,13 @@ LOADED: list[str] = []
 
 def load(file: str) -> None:
     """Runs a Python file as a module; an error in it is a ValueError with its line."""
-    from experiments._support import user_code  # It imports all registries, which is slow.
-
     path = Path(file).absolute()
     if path.suffix != ".py" or not path.is_file():
         raise ValueError(
             f"--extension={file} is not a .py file. Pass an existing Python file that registers your "
             "algorithms, models, metrics or other components (see docs/extending.md)."
         )
-    with user_code.registering(path):
+    with inputs.code.registering(path):
         user_imports.load(file)
     LOADED.append(file)
 

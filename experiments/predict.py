@@ -34,7 +34,7 @@ from ccl_jax.runs import api
 from ccl_jax.runs.adapters.images import ImageProblem, in_memory, stored_data
 from ccl_jax.runs.config import IN_MEMORY
 from ccl_jax.runs.loaded_run import LoadedRun
-from ccl_jax.runs.preparation import building, provenance
+from ccl_jax.runs.preparation import building, run_inputs
 from ccl_jax.runs.reporting.statistics import accuracy_interval
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.summary import describe_test_images, text_table
@@ -301,7 +301,7 @@ def _test_set(run: LoadedRun, data_dir: str | None) -> Shown:
         problem = ImageProblem.of(api.make_request(config, directory))
         # The stored checksum covers the partition, so the images are divided as for resuming.
         divided, data = building.divide_as_stored(directory)(config.replace(resume=True), problem)
-        dataset, has_same_split = data.dataset, provenance.has_same_split(directory, divided, data)
+        dataset, has_same_split = data.dataset, run_inputs.has_same_split(directory, divided, data)
     else:
         dataset = site_description.load(config, run.dataset.class_names, run.site is not None)
     stored_data.check_test_set(config, directory, dataset, has_same_split)

@@ -3,6 +3,7 @@
 api                               `train`, `prepare` and `load_run`, which choose an adapter
 problem, adapters/                what the trainer knows about data, and the kinds of data
 config, preparation/              the settings, and the `Run` that is built from them
+inputs/                           the checksums of a run's data and code
 trainer, fitting                  `execute`, and the connection to the training loop
 sweep, pool                       train several seeds or methods
 checkpoints, storage/             the files of a run, and their formats

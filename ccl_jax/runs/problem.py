@@ -18,6 +18,7 @@ from ccl_jax.data.feeds import Feed
 from ccl_jax.data.partition import Partition
 from ccl_jax.privacy.statistics import Releases
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.inputs import Inputs
 from ccl_jax.runs.loaded_run import Predictor
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.warm_start import EarlierModel
@@ -204,7 +205,7 @@ class Problem(abc.ABC):
 
     @abc.abstractmethod
     def checksums(self) -> dict[str, str]:
-        """Returns checksums of the examples, by their names in `made_with`."""
+        """Returns checksums of the examples, as parts of the input "data"."""
 
     @abc.abstractmethod
     def split_checksum(self, shards: Partition) -> str:
@@ -233,13 +234,10 @@ class Problem(abc.ABC):
     def check_model(self, batch_size: int) -> None:  # noqa: B027 (optional)
         """Raises ValueError if the model cannot read the examples. JAX need not have started yet."""
 
-    def pretrained_checksums(self) -> tuple[str | None, dict[str, str]]:
-        """Returns the checksum of any pretrained weights, and the result of `identify_model`."""
-        return None, self.identify_model(self.config)
-
-    @abc.abstractmethod
-    def has_own_model(self, checksums: Mapping[str, Mapping[str, str]]) -> bool:
-        """Whether the model comes from a user's file, given the checksums of a run."""
+    def inputs_of_model(self) -> Inputs:
+        """Returns the checksums of the weights that the model needs, but a run does not store."""
+        identity = self.identify_model(self.config)
+        return {"pretrained": identity} if identity else {}
 
     def traced_functions(self, batch_size: int) -> dict[str, tuple[Any, ...]]:
         """Returns by name the user's functions that a resumed run compares, each with its arguments."""

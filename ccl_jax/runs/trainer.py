@@ -20,9 +20,9 @@ from ccl_jax.runs.preparation import (
     as_in_training,
     known_problems,
     more_epochs,
-    object_checksums,
     precision,
     provenance,
+    run_inputs,
 )
 from ccl_jax.runs.reporting import console
 from ccl_jax.runs.storage import site_task_file, unsaved
@@ -81,7 +81,7 @@ def run_to_end(run: Run) -> TrainResult:
         # Models are of float32; JAX would make parts of a step float64 where a user has allowed it.
         stack.enter_context(jax.enable_x64(False))
         if not run.is_saved:  # Signals are not caught, because there is nothing to save.
-            provenance.agree(run.config, run.checksums)
+            run_inputs.agree(run)
             stack.enter_context(precision(run.config))
             stack.enter_context(console.heedless_stderr())
             return _train(run, stop=lambda: 0)
@@ -100,7 +100,7 @@ def run_to_end(run: Run) -> TrainResult:
 
 def open_directory(run: Run, stack: contextlib.ExitStack) -> None:
     """Keeps others out of the run directory while `stack` is open; makes it, unless the run goes on."""
-    provenance.agree(run.config, run.checksums)
+    run_inputs.agree(run)
     with hosts.together():
         if run.config.resume and site_task_file.exists(run.directory):
             raise ValueError(
@@ -118,8 +118,9 @@ def open_directory(run: Run, stack: contextlib.ExitStack) -> None:
 
 def settings_to_store(run: Run) -> dict[str, Any]:
     """Returns the settings of a run, with the versions and checksums of `made_with`."""
-    made = provenance.made_with() | run.checksums
-    made |= object_checksums.of(run) | object_checksums.of_own_model(run)
+    made = provenance.made_with() | {"inputs": run_inputs.complete(run)}
+    if run.privacy is not None and run.privacy.secret:
+        made["privacy"] = {"randomness": "secret"}
     return dataclasses.asdict(run.config) | {"made_with": made}
 
 
@@ -142,8 +143,7 @@ def _resume(run: Run) -> dict[str, Any] | None:
     if not run.config.resume:
         return None
     with hosts.together():
-        provenance.check_unchanged(run)
-        object_checksums.check_unchanged(run)
+        run_inputs.check_resumed(run)
     if (summary := _read_result(run.config)) is not None:
         return summary
     if more := more_epochs(run.directory, run.config):

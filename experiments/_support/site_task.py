@@ -18,7 +18,6 @@ from ccl_jax.sites import tasks as site_tasks
 from ccl_jax.sites.driver.connection import Connection
 from ccl_jax.sites.driver.rehearsal import Findings
 from ccl_jax.training.progress import Row
-from experiments._support import user_code
 
 
 def simulate(
@@ -41,14 +40,14 @@ def simulate(
 
 def check(config: Config, given: Collection[str], connection: Connection) -> Findings:
     """Tests a real site without training."""
-    return site_tasks.check(config, given, connection, _code(config))
+    return site_tasks.check(config, given, connection)
 
 
 def train(
     config: Config, given: Collection[str], connection: Connection, arguments: Mapping[str, Any]
 ) -> None:
     """Trains at a real site, with further `arguments` of `train_at_site`."""
-    scores = site_tasks.train(config, given, connection, arguments, _code(config))
+    scores = site_tasks.train(config, given, connection, arguments)
     directory = Path(config.workdir or "")
     stored = site_task_file.read(RunDirectory(directory)).settings
     config = config.replace(**{name: stored.get(name) for name in ("regression", "time_column")})
@@ -67,10 +66,6 @@ def train(
         hosts.tell(_comparison_table(config, scores, has_together=not reported))
     hosts.tell(f"run directory: {directory}")
     hosts.tell(console.what_next_with_model(directory, config))
-
-
-def _code(config: Config) -> Collection[str]:
-    return user_code.checksums(f"task {config.task}").values()
 
 
 def _table(config: Config, site: str, scores: Row, has_consensus: bool) -> str:

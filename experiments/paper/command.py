@@ -31,6 +31,7 @@ from absl import flags
 
 from ccl_jax._core.names import check_distinct, look_up
 from ccl_jax._core.settings import literal
+from ccl_jax.runs.inputs import changes, describe
 from ccl_jax.runs.summary import text_table
 from experiments._support import commands
 from experiments.paper import _estimate, forest, verdict
@@ -198,8 +199,8 @@ def recompute(outcomes: Sequence[Outcome]) -> None:
         for name, record in (("recorded", recorded), ("repeated", repeated))
     ]
     print(text_table(["", *map(heading, study.metrics)], rows))
-    if changed := inputs.differences(recorded.get("inputs", {}), repeated.get("inputs", {})):
-        print(f"These inputs differ from those of the record: {'; '.join(changed)}.")
+    if changed := changes(recorded.get("inputs", {}), repeated.get("inputs", {})):
+        print(f"These inputs differ from those of the record: {describe(changed)}.")
     print("Rounding differs between devices, and can change the accuracy by a few points.")
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from experiments.study import command, records, reuse
+from experiments.study import _reuse_notes, command, records
 from experiments.study.outcome import Outcome
 from experiments.study.records import Record
 from experiments.study.table_formats import escape_markdown as escape
@@ -39,8 +39,8 @@ def how_made(outcome: Outcome, tuning_runs: Sequence[Record]) -> list[str]:
     facts |= {name: [each[name] for each in made if name in each] for name in _VERSIONS}
     facts |= {"run time": [total_time(outcome.records)], "tuning time": [total_time(tuning_runs)]}
     runs = [*outcome.records, *tuning_runs]
-    facts |= {f"checksum of {name}": sums for name, sums in reuse.checksums_of(runs).items()}
-    if unverified := reuse.count_unverified(runs):
+    facts |= {f"checksum of {name}": sums for name, sums in _reuse_notes.checksums_of(runs).items()}
+    if unverified := _reuse_notes.count_unverified(runs):
         facts["runs without checksums of their data"] = [unverified]
     text = lambda values: ", ".join(dict.fromkeys(map(str, values)))
     return [f"{escape(name)}: {escape(text(own))}" for name, own in facts.items() if text(own)]

@@ -10,25 +10,27 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from ccl_jax._core import launcher
 from ccl_jax.runs import pool
 from ccl_jax.runs.checkpoints import Stopped
+from ccl_jax.runs.inputs import describe
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.runs.storage.signals import stop_signals
 from experiments import extensions
 from experiments._support import commands
 from experiments.study import (
     _clients,
+    _plan_changes,
+    _reuse_notes,
     claims,
     findings,
     inputs,
     records,
     reuse,
     search,
-    stored_plan,
     tuning,
 )
 from experiments.study._flags import results_flag
@@ -158,7 +160,6 @@ def _make(job: Job, results: Path, keys: Sequence[str], keep_models: bool) -> Re
         with claims.take(records.folder(job.identity, results)) as mine:
             if not mine:
                 return None
-            records.set_aside_unverified(job.config, results)
             records.set_aside_incomplete(job.config, results, keys)
             return records.run(job.config, results, keep_models and not job.candidate)
     except Stopped:
@@ -203,40 +204,46 @@ def mark_for_rerun(studies: Sequence[Study], results: Path, methods: Sequence[st
 def _begin(study: Study, results: Path) -> None:
     """Stores the plan with its current inputs, and reports which runs can be reused."""
     where = folder(study, results)
-    measured, unreadable = stored_plan.measure(study)
-    findings.bind(study, stored_plan.read(study, where), where)
-    searches = tuning.spaces(study, where)
-    for note in stored_plan.notes_on_defaults(study, stored_plan.read(study, where)):
-        tell(f"note: {note}")
-    stored_plan.update(study, where, measured)
-    check = reuse.check(study, results)
+    measured, unreadable = inputs.measure(study)
+    with reuse.updating(study, results) as selector:
+        findings.bind(selector, where)
+        searches = tuning.spaces(study, where)
+        for note in _plan_changes.on_defaults(selector):
+            tell(f"note: {note}")
+        selector.resolved = _plan_changes.describe(study)
+        selector.adopt(measured)
+    check = selector.check()
     tuning.carry_over(study, where, searches, check)
     _store_kept_runs(study, results)
     known = reuse.current(study, results)
     jobs = all_jobs(study, results, known)
-    _check_shared_code(study, results, reuse.before_shared_edit(jobs, known, results))
-    notes = check.notes(jobs) + check.notes_on_upgrade([x for x in jobs if x.identity in known])
+    _check_shared_code(study, results, [x for x in jobs if x.identity in known], known)
+    notes = _reuse_notes.on_inputs(selector, check, jobs)
+    notes += _reuse_notes.on_upgrade(check, [job for job in jobs if job.identity in known])
     if used := [known[job.identity] for job in jobs if job.identity in known]:
         tell(f"{len(used)} of {len(jobs)} runs are already finished")
-        notes += reuse.notes_on_age(used)
+        notes += _reuse_notes.on_age(used)
         notes += [f"The {name} cannot be read, so changes are not detected." for name in unreadable]
     for note in notes:
         tell(f"note: {note}")
 
 
-def _check_shared_code(study: Study, results: Path, methods: dict[str, str]) -> None:
+def _check_shared_code(
+    study: Study, results: Path, finished: Sequence[Job], known: Mapping[str, Record]
+) -> None:
     """Only the user knows whether an edit outside the components has changed the results."""
-    where = folder(study, results)
-    kept = set(stored_plan.read(study, where).kept_runs)
-    if not (outdated := {key: method for key, method in methods.items() if key not in kept}):
-        return
-    if not study.keep_runs:
-        flags = shlex.join(f"--rerun={method}" for method in dict.fromkeys(outdated.values()))
-        raise ValueError(
-            f"The code of ccl_jax has changed since {len(outdated)} of the runs were made. To repeat "
-            f"them, add {flags}. If the change cannot affect results, add --keep_runs."
-        )
-    stored_plan.update(study, where, {}, outdated)
+    methods = {known[job.identity]["id"]: job.method for job in finished}
+    with reuse.updating(study, results) as selector:
+        edits = selector.edits_of_shared_code(known[job.identity] for job in finished)
+        if edits and not study.keep_runs:
+            outdated = {record["id"]: methods[record["id"]] for record, _ in edits}
+            flags = shlex.join(f"--rerun={method}" for method in dict.fromkeys(outdated.values()))
+            raise ValueError(
+                f"The code of ccl_jax has changed since {len(outdated)} of the runs were made. To "
+                f"repeat them, add {flags}. If the change cannot affect results, add --keep_runs."
+            )
+        for record, change in edits:
+            selector.keep(record, [change])
 
 
 def _store_kept_runs(study: Study, results: Path) -> None:
@@ -244,22 +251,22 @@ def _store_kept_runs(study: Study, results: Path) -> None:
     if study.keep_runs:
         check = reuse.check(study, results)
         kept = check.differing(all_jobs(study, results, check.known), reuse.Fit.KEPT)
-        stored_plan.update(
-            study, folder(study, results), {}, [match.key for match in kept.values()]
-        )
+        with reuse.updating(study, results) as selector:
+            for identity, match in kept.items():
+                selector.keep(check.known[identity], match.changes)
 
 
 def _check_inputs(study: Study, results: Path, record: Record) -> None:
-    """Stops if a new record does not belong to the stored plan, which would repeat it forever."""
-    where, recorded = folder(study, results), record.get("inputs", {})
-    expected = stored_plan.read(study, where).expected(study)
-    if changed := inputs.differences(recorded, expected):
-        raise ValueError(
-            f"These inputs changed while the study was running: {'; '.join(changed)}. Run the same "
-            "command again to continue with the current inputs."
-        )
-    if recorded.keys() - expected.keys():  # For example, the run has downloaded its dataset.
-        stored_plan.update(study, where, recorded)
+    """Stops if a new record does not fit the study's inputs, which would repeat it forever."""
+    recorded = record.get("inputs", {})
+    with reuse.updating(study, results) as selector:
+        if changed := selector.changes(recorded, selector.expected):
+            raise ValueError(
+                f"These inputs changed while the study was running: {describe(changed)}. Run the "
+                "same command again to continue with the current inputs."
+            )
+        if recorded.keys() - selector.expected.keys():  # The run may have downloaded its dataset.
+            selector.adopt(recorded)
 
 
 @contextlib.contextmanager

@@ -9,29 +9,29 @@ from pathlib import Path
 from typing import Any
 
 from ccl_jax._core import limits
-from experiments.study import inputs, records, reuse, stored_plan
+from ccl_jax.runs.inputs import describe, digest
+from experiments.study import _plan_changes, inputs, records, reuse
 from experiments.study._jobs import all_jobs
 from experiments.study.plan import Study
-from experiments.study.stored_plan import StoredPlan
 
 FILE = "finding.md"
 _BINDING = "finding.json"
 
 
-def bind(study: Study, stored: StoredPlan, folder: Path) -> dict[str, Any] | None:
+def bind(stored: reuse.Selector, folder: Path) -> dict[str, Any] | None:
     """Returns the checksums of a folder's finding, and stores them if it is new. None if it has none."""
     finding, file = folder / FILE, folder / _BINDING
     if not finding.exists():
         return None
     # Line endings and a byte order mark do not make a new finding.
-    text = inputs.digest(finding.read_text(encoding="utf-8-sig", errors="replace").split())
+    text = digest(finding.read_text(encoding="utf-8-sig", errors="replace").split())
     try:
         previous = limits.parse(json.loads, file.read_bytes()) if file.exists() else {}
     except ValueError as error:
         raise ValueError(f"{file} is corrupt ({error}). Delete it.") from error
     if previous.get("text") == text:
         return previous
-    resolved = stored.resolved or stored_plan.describe(study)
+    resolved = stored.resolved or _plan_changes.describe(stored.study)
     binding = {"text": text, "plan": _digests(resolved), "inputs": stored.inputs}
     records.replace(file, json.dumps(binding, indent=1) + "\n")
     return binding
@@ -39,19 +39,19 @@ def bind(study: Study, stored: StoredPlan, folder: Path) -> dict[str, Any] | Non
 
 def objection(study: Study, results: Path, folder: Path) -> str:
     """Returns the reason why the finding in a folder does not describe the study, or ""."""
-    stored = stored_plan.read(study, records.study_folder(study, results))
-    binding = bind(study, stored, folder)
+    stored = reuse.read(study, results)
+    binding = bind(stored, folder)
     if binding is None:
         return ""
-    resolved = stored_plan.describe(study)
+    resolved = _plan_changes.describe(study)
     digests = _digests(resolved)
     changed = [part for part in digests if digests[part] != binding["plan"][part]]
     # The stored plan also has the inputs of added and of removed methods.
     used = {name for settings in resolved["settings"].values() for name in inputs.readers(settings)}
     first = {name: parts for name, parts in stored.first_inputs.items() if name in used}
-    if changes := stored.changes(first | binding["inputs"], stored.expected(study)):
+    if changes := stored.changes(first | binding["inputs"], stored.expected):
         kept = _inputs_with_kept_runs(study, results)
-        changed += [str(change) for change in changes if change.name not in kept]
+        changed += filter(None, [describe(x for x in changes if x.name not in kept)])
     if not changed:
         return ""
     return (
@@ -69,4 +69,4 @@ def _inputs_with_kept_runs(study: Study, results: Path) -> set[str]:
 
 
 def _digests(resolved: dict[str, Any]) -> dict[str, str]:
-    return {part: inputs.digest(value) for part, value in resolved.items()}
+    return {part: digest(value) for part, value in resolved.items()}

@@ -1,36 +1,32 @@
-"""Checksums of everything that a run reads besides its settings: data, code, graphs, links and weights.
+"""Measures the inputs of a study's runs without preparing them; see `ccl_jax.runs.inputs`.
 
-Each input has a name that follows from the settings, and a checksum for each of its parts:
-
-    {"data own.npz": {"images": ..., "labels": ...}, "model mine": {"mine.py": ..., "layers.py": ...}}
+A run adds its split and its graph to its record, but these depend on the seed. A study compares their
+sources, which many runs share: the data as they are read, and the files that the settings name.
 """
 
 import functools
 import hashlib
 import itertools
-import json
 import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from tqdm import tqdm
 
 from ccl_jax import tasks
-from ccl_jax.data import fetch
+from ccl_jax.data import datasets, fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
-from ccl_jax.models import model_files, pretrained
+from ccl_jax.models import pretrained
 from ccl_jax.network import Speeds, link_file
 from ccl_jax.runs import adapters, api, preparation
 from ccl_jax.runs.adapters.images import sources
-from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import own_code, provenance
-from experiments._support import package_code, user_code
+from ccl_jax.runs.config import OWN, Config
+from ccl_jax.runs.inputs import Inputs, Parts, code, digest
+from ccl_jax.runs.inputs.comparison import is_built_in
+from ccl_jax.runs.preparation import provenance
 from experiments.study import plan, run_identity
-
-Parts = dict[str, str]
-Inputs = dict[str, Parts]
 
 DATA = "data "
 """The beginning of the name of a dataset."""
@@ -42,16 +38,6 @@ _read = functools.lru_cache(maxsize=2)(api.read)
 _parts_by_dataset: weakref.WeakKeyDictionary[sources.AnyDataset, Parts] = (
     weakref.WeakKeyDictionary()
 )
-
-
-class Change(NamedTuple):
-    """A part of an input whose checksum differs."""
-
-    name: str
-    part: str
-
-    def __str__(self) -> str:
-        return f"{self.part} of {self.name}"
 
 
 def dataset(config: Config) -> Any:
@@ -87,8 +73,6 @@ def readers(settings: plan.Settings) -> dict[str, Callable[[Config], Parts]]:
     functions: dict[str, Callable[[Config], Parts]] = {_data_name(complete): _data}
     for name in code_names(settings):
         functions[name] = functools.partial(_code, name)
-    if model_files.is_file(complete["model"]):
-        functions[f"model {complete['model']}"] = _model_file
     functions |= network_readers(settings)
     if pretrained.source_of(complete["model"]):
         functions[f"checkpoint {complete['model']}{_qualifiers(complete, ['norm'])}"] = _checkpoint
@@ -111,57 +95,67 @@ def network_readers(
     return functions
 
 
-def changes(
-    recorded: Mapping[str, Parts],
-    expected: Mapping[str, Parts],
-    equivalents: Mapping[str, str] = user_code.EQUIVALENTS,
-) -> list[Change]:
-    """Returns the recorded parts that differ. Renamed files and unknown inputs do not count.
+def measure(study: plan.Study) -> tuple[Inputs, list[str]]:
+    """Computes the checksums of all inputs of a study, without downloading a dataset.
 
-    Args:
-      recorded: The checksums of a record.
-      expected: The checksums that it should have.
-      equivalents: Translates checksums of the bytes of code to checksums of its syntax.
+    Returns:
+      The checksums, and the names of the inputs that could not be read.
+
+    Raises:
+      ValueError: If the plan uses different data under one name, or the user's data are invalid.
     """
-    changed = []
-    for name in sorted(recorded.keys() & expected.keys()):
-        parts = translate(expected[name], equivalents)
-        for part, checksum in translate(recorded[name], equivalents).items():
-            if part not in parts and package_code.is_shared(part):
-                continue  # Before format 8, components included some of the shared code.
-            if checksum not in ([parts[part]] if part in parts else parts.values()):
-                changed.append(Change(name, part))
-    return changed
+    forget_datasets()
+    planned = {
+        (name, config.data_dir, config.labels): (reader, config)
+        for config in configs_of(study)
+        for name, reader in readers(run_identity.settings_of(config)).items()
+    }
+    measured: Inputs = {}
+    unreadable = []
+    for (name, *_), (reader, config) in planned.items():
+        may_download = _may_download(config)
+        try:
+            parts = reader(config.replace(download=False) if may_download else config)
+        except (OSError, ValueError, ImportError):
+            is_own = config.dataset in OWN or (config.task is not None and not may_download)
+            if is_own and config.data_dir and Path(config.data_dir).exists():
+                raise
+            # Finished runs stay usable without their files. A missing run will report the error.
+            unreadable.append(name)
+            continue
+        if parts and measured.setdefault(name, parts) != parts:
+            raise ValueError(
+                f"Study {study.name} reads the {name} from several paths whose contents differ. "
+                "Give each path its own [data.NAME] table."
+            )
+    return measured, unreadable
 
 
-def differences(recorded: Mapping[str, Parts], expected: Mapping[str, Parts]) -> list[str]:
-    """Names the `changes`."""
-    return list(map(str, changes(recorded, expected)))
+def _may_download(config: Config) -> bool:
+    if config.task is not None:
+        return tasks.get(config.task).download is not None
+    return config.dataset in datasets.downloadable() or config.dataset.startswith("hub:")
 
 
-def translate(parts: Parts, equivalents: Mapping[str, str]) -> Parts:
-    """Replaces checksums of the bytes of code by those of its syntax, if they are known."""
-    return {part: equivalents.get(checksum, checksum) for part, checksum in parts.items()}
+def configs_of(study: plan.Study) -> list[Config]:
+    """Returns settings that together use all inputs of a study."""
+    study = study.whole
+    configs = [
+        study.config(method, cell, **trial)
+        for method, cell in study.planned_pairs()
+        for trial in study.example_trials(method, cell)
+    ]
+    return configs or [study.defaults]
 
 
-def package_parts(parts: Parts) -> Parts:
-    """Returns the checksums of the package's code among those of one input."""
-    return {part: parts[part] for part in parts if package_code.is_package_part(part)}
-
-
-def covers_package(checksums: Mapping[str, Parts]) -> bool:
-    """Whether the inputs include the package's code, which those of earlier records do not."""
-    return any(map(package_parts, checksums.values()))
+def covers_package(record: Mapping[str, Any]) -> bool:
+    """Whether the inputs of a record include the package's code, which earlier ones do not."""
+    return any(is_built_in(part) for parts in record.get("inputs", {}).values() for part in parts)
 
 
 def code_names(settings: plan.Settings) -> list[str]:
     """Returns the names of the inputs that are code, for settings as in a record."""
-    return own_code.component_names(run_identity.with_defaults(settings))
-
-
-def digest(value: Any) -> str:
-    """Returns a short checksum of a JSON value."""
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]
+    return code.names(run_identity.with_defaults(settings))
 
 
 def _data_name(settings: plan.Settings) -> str:
@@ -236,11 +230,7 @@ def _of_stream(store: ImageStore) -> str:
 
 
 def _code(component: str, config: Config) -> Parts:
-    return user_code.checksums(component)
-
-
-def _model_file(config: Config) -> Parts:
-    return model_files.checksums(config.model)
+    return code.of([component]).get(component, {})
 
 
 def _graph(config: Config) -> Parts:

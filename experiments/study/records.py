@@ -36,6 +36,7 @@ files of the earlier ones. Several processes, also on several hosts, may write a
 """
 
 import contextlib
+import dataclasses
 import datetime
 import json
 import math
@@ -61,7 +62,8 @@ from ccl_jax.runs.adapters.images import make_model
 from ccl_jax.runs.adapters.tasks import TaskProblem
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.preparation import own_code
+from ccl_jax.runs.inputs import Inputs, built_in_code, changes, code, digest
+from ccl_jax.runs.preparation import run_inputs
 from ccl_jax.runs.problem import Problem
 from ccl_jax.runs.reporting.statistics import TEST_SIZE
 from ccl_jax.runs.storage import formats, permissions, task_file
@@ -69,18 +71,16 @@ from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.training import jackknife
 from ccl_jax.training.loop import Diverged
 from experiments import flops
-from experiments._support import machine, package_code
+from experiments._support import machine
 from experiments.study import claims, inputs, plan, run_identity
 
 Record = dict[str, Any]
 
-# Of what a run was made with: its command, and checksums of what it trains on, are not kept.
-_NOT_KEPT = ("command", "data", "method_code")
+# A record omits these entries of `made_with`. Its own `inputs` are only those that a study compares.
+_NOT_KEPT = ("command", "inputs")
 
 # Ends the name of a run's directory that waits for a new one.
 _OLD = ".old"
-
-_INPUTS = "inputs.json"
 
 # Compiled programs of earlier runs stay in memory until they are let go.
 _RUNS_BETWEEN_CLEARING = 20
@@ -98,8 +98,7 @@ def run(config: Config, results: Path, keep_models: bool = False) -> Record:
     identity = run_identity.identity(config)
     directory = RunDirectory(folder(identity, results))
     checksums = inputs.of(config)
-    has_inputs = (directory.path / _INPUTS).exists()
-    if has_inputs and inputs.differences(directory.read_json(_INPUTS), checksums):
+    if _is_outdated(directory, made(config, results), checksums):
         _set_aside(directory.path)
     if (record := made(config, results)) is not None:
         return record
@@ -109,12 +108,12 @@ def run(config: Config, results: Path, keep_models: bool = False) -> Record:
         figures=False,
     )
     prepared = api.prepare(own, inputs.dataset(config))
+    prepared = dataclasses.replace(prepared, inputs=prepared.inputs | checksums)
     permissions.protect(directory.path)
-    directory.write_json(_INPUTS, checksums)
     claims.keep_alive()
     with contextlib.suppress(Diverged):
         trainer.execute(prepared)
-    record = of(directory, config, prepared.problem)
+    record = of(directory, config, prepared.problem, checksums)
     if identity in to_replace(results):
         # The clock of the host that made an earlier record may have been ahead of this one.
         earlier = [
@@ -131,20 +130,13 @@ def run(config: Config, results: Path, keep_models: bool = False) -> Record:
     return record
 
 
-def set_aside_unverified(config: Config, results: Path) -> None:
-    """Moves a run that lacks some checksums out of the way, unless it can safely be resumed."""
-    directory = RunDirectory(folder(run_identity.identity(config), results))
-    if not (directory.path / "config.json").exists():
-        return
-    if (directory.path / _INPUTS).exists():
-        record = made(config, results)
-        if record is not None and not inputs.covers_package(record.get("inputs", {})):
-            _set_aside(directory.path)
-        return
-    code = own_code.file_checksums(config)
-    has_other_code = directory.made_with().get("own_code", code) != code
-    if has_other_code or made(config, results) is not None:
-        _set_aside(directory.path)
+def _is_outdated(directory: RunDirectory, record: Record | None, checksums: Inputs) -> bool:
+    """Whether a run in a directory has other inputs, or has ended without recording all of them."""
+    if record is None:
+        return directory.settings_file.exists() and bool(run_inputs.changes(directory, checksums))
+    return not inputs.covers_package(record) or bool(
+        changes(record["inputs"], checksums, code.EQUIVALENTS)
+    )
 
 
 def lacks_keys(record: Record, keys: Iterable[str]) -> bool:
@@ -166,15 +158,22 @@ def _set_aside(path: Path) -> None:
     target = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}")
     target.mkdir(mode=permissions.FOLDER_MODE)
     # The checksums move last, so that an interruption leaves no file without them.
-    for entry in sorted(path.glob("[!.]*"), key=lambda entry: entry.name == _INPUTS):
+    last = ("config.json", *formats.FILES_WITH_INPUTS)
+    for entry in sorted(path.glob("[!.]*"), key=lambda entry: entry.name in last):
         entry.rename(target / entry.name)
 
 
-def of(directory: RunDirectory, config: Config, problem: Problem | None = None) -> Record:
+def of(
+    directory: RunDirectory,
+    config: Config,
+    problem: Problem | None = None,
+    checksums: Inputs | None = None,
+) -> Record:
     """The record of a run that has ended, from its directory.
 
     The settings are those that were asked for: the run has a batch size of its own in place of 0. The
     operations of a task's model are counted only if its `problem` is passed.
+    `checksums` become the entry "inputs".
     """
     rows, summary, diverged = directory.read_metrics(), directory.summary(), {}
     if summary is None:
@@ -205,12 +204,11 @@ def of(directory: RunDirectory, config: Config, problem: Problem | None = None) 
     parts = summary.get(jackknife.KEY, {})
     has_classes = stored is None or len(counts[0]) > 1
     made_with = {k: v for k, v in directory.made_with().items() if k not in _NOT_KEPT}
-    has_inputs = (directory.path / _INPUTS).exists()
     return plain(
         {
             "id": run_identity.identity(config),
             "settings": run_identity.settings_of(config),
-            **({"inputs": directory.read_json(_INPUTS)} if has_inputs else {}),
+            **({"inputs": checksums} if checksums else {}),
             "seed": config.seed,
             **described,
             jackknife.KEY: {key: [*map(_short, parts[key])] for key in ends if key in parts},
@@ -227,8 +225,8 @@ def of(directory: RunDirectory, config: Config, problem: Problem | None = None) 
                 "cpu": f"{machine.cpu_name()}, {os.cpu_count()} cores",
                 "date": datetime.date.today().isoformat(),
             }
-            | {"shared_code": package_code.shared_checksum()}
-            | {"package_code": package_code.checksum(), "finished": round(time.time(), 3)},
+            | {"shared_code": built_in_code.shared_checksum()}
+            | {"package_code": built_in_code.checksum(), "finished": round(time.time(), 3)},
         }
     )
 
@@ -343,7 +341,7 @@ def study_folder(study: plan.Study, results: Path) -> Path:
 
 def version_key(record: Record) -> tuple[str, str]:
     """Identifies a record by its settings and its inputs."""
-    return record["id"], inputs.digest(record.get("inputs"))
+    return record["id"], digest(record.get("inputs"))
 
 
 def versions(results: Path, preferred: Path | None = None) -> list[Record]:
@@ -396,8 +394,7 @@ def filed_under(
         return {record["id"]: settings}
     file = folder(record["id"], results) / "config.json"
     labels, own_data = assumed_labels, {}
-    if file.exists() and not file.with_name(_INPUTS).exists():
-        config = json.loads(file.read_bytes())
+    if file.exists() and not formats.has_inputs(config := json.loads(file.read_bytes())):
         labels, own_data = run_identity.label_settings(config), run_identity.own_data(config)
     if labels is None:
         return {}

@@ -41,8 +41,10 @@ from ccl_jax.runs.reporting.statistics import (
 from experiments._support import commands
 from experiments.study import (
     _clients,
+    _plan_changes,
     _ranking_figures,
     _report_flags,
+    _reuse_notes,
     _time_captions,
     beside_published,
     command,
@@ -53,7 +55,6 @@ from experiments.study import (
     ranking,
     reuse,
     scores,
-    stored_plan,
     table_formats,
     tuning,
 )
@@ -163,8 +164,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         ]
     notes = [*_notes(study, results), *_time_captions.notes(outcome), *_missing_values(outcome)]
     # The stored plan has only a hash of the directory, because results are often published.
-    stored = stored_plan.read(study, command.folder(study, results))
-    data_dir = " --data_dir=DIR" if stored.needs_data_dir(study) else ""
+    data_dir = " --data_dir=DIR" if reuse.read(study, results).needs_data_dir else ""
     times = [
         total_time(outcome.records),
         *([f"{total_time(tuning_runs)} for tuning"] if tuning_runs else []),
@@ -232,9 +232,11 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
 
 def _notes(study: Study, results: Path) -> list[str]:
     """Returns the reasons why the report may not show the runs that its reader expects."""
-    check = reuse.check(study, results)
-    notes = check.notes(command.all_jobs(study, results, check.known))
-    notes += reuse.changes_since_run(study, results)
+    selector = reuse.read(study, results)
+    check = selector.check()
+    notes = _reuse_notes.on_inputs(selector, check, command.all_jobs(study, results, check.known))
+    notes += _reuse_notes.on_loaded_code(selector)
+    notes += _plan_changes.on_edits(selector) + _plan_changes.on_defaults(selector)
     notes += tuning.failures(study, check.known)
     notes.append(findings.objection(study, results, folder_of(study, results)))
     return list(filter(None, notes))

@@ -1,8 +1,9 @@
 """Decides which records belong to a study. The study and its report both use this check.
 
-A record belongs to a planned run if it has the same settings, and the inputs of the stored plan. Other
-records stay on disk, and are used again if their inputs are restored. Among the records that fit
-equally well, the latest is used.
+A record belongs to a planned run if it has the same settings, and the inputs with which the study last
+ran. The study stores these in plan.json before it trains, so a report reads no data. Other records stay
+on disk, and are used again if their inputs are restored. Among the records that fit equally well, the
+latest is used.
 
 A record of other code is used in two cases, and the study says so:
 
@@ -15,27 +16,32 @@ without checksums of its data is assigned to the data that the study reads next.
 record lacks a metric that the plan lists, and a search starts again if its ranges or inputs change.
 """
 
+import contextlib
 import dataclasses
 import enum
-from collections.abc import Iterable, Mapping, Sequence
+import json
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
+from ccl_jax._core import limits
+from ccl_jax.models import model_files
 from ccl_jax.runs.config import OWN
+from ccl_jax.runs.inputs import Change, Inputs, built_in_code, changes, code, digest
+from ccl_jax.runs.storage import formats
 from ccl_jax.version import __version__
-from experiments._support import package_code, user_code
-from experiments.study import inputs, records, run_identity, stored_plan
-from experiments.study.inputs import Change, Inputs
+from experiments.study import inputs, records, run_identity
 from experiments.study.plan import Job, Settings, Study
 from experiments.study.records import Record
-from experiments.study.stored_plan import StoredPlan
+
+FILE = "plan.json"
 
 _COMMITTED_RESULTS = Path(__file__).resolve().parents[1] / "results"
-
-_RERUN_ADVICE = "To repeat a method's runs, pass --rerun=METHOD."
+_DEFAULT_LOCATION = "default"
 
 
 class Fit(enum.IntEnum):
-    """How well a record fits the stored plan. A better fit takes precedence over a later record."""
+    """How well a record fits the study. A better fit takes precedence over a later record."""
 
     OTHER_DATA = enum.auto()
     OTHER_CODE = enum.auto()
@@ -46,24 +52,17 @@ class Fit(enum.IntEnum):
 
 @dataclasses.dataclass(frozen=True)
 class Match:
-    """The comparison of one record with the stored plan.
+    """The comparison of one record with the study's inputs.
 
     Attributes:
       fit: How well the record fits.
       changes: The parts of its inputs that differ.
-      key: Identifies the record and the plan's code in `StoredPlan.kept_runs`, if the record is kept.
       was_used: Whether a kept record is the one that the study used before the edit.
     """
 
     fit: Fit
     changes: Sequence[Change] = ()
-    key: str = ""
     was_used: bool = False
-
-    @property
-    def differs_only_in_package(self) -> bool:
-        """Whether all changes are in the code of ccl_jax."""
-        return all(package_code.is_package_part(change.part) for change in self.changes)
 
 
 @dataclasses.dataclass
@@ -73,20 +72,18 @@ class Check:
     Attributes:
       known: The usable records, by the identity of a run.
       matches: The comparison of the usable record of each run, or else of its best other record.
-      equivalents: As in `StoredPlan`.
       incomplete: The identities of the runs that were recorded before one of the study's metrics.
     """
 
     known: dict[str, Record] = dataclasses.field(default_factory=dict)
     matches: dict[str, Match] = dataclasses.field(default_factory=dict)
-    equivalents: dict[str, str] = dataclasses.field(default_factory=dict)
     incomplete: set[str] = dataclasses.field(default_factory=set)
 
     def add(self, identity: str, record: Record, match: Match) -> None:
         """Considers a record that is later than all records so far."""
         best = self.matches.get(identity, match)
         # An edit that outdates a repeated run must not bring back the run that it has replaced.
-        is_edited = match.fit is Fit.OTHER_CODE and match.differs_only_in_package
+        is_edited = match.fit is Fit.OTHER_CODE and all(x.is_built_in for x in match.changes)
         outdates = is_edited and best.fit is Fit.ASSUMED
         if (match.fit, match.was_used) < (best.fit, best.was_used) and not outdates:
             return
@@ -103,280 +100,238 @@ class Check:
             name: match for name, match in matches.items() if match.changes and match.fit in fits
         }
 
-    def notes(self, jobs: Sequence[Job]) -> list[str]:
-        """Returns sentences about the runs that are outdated, kept, or have inconsistent inputs."""
-        sentences = []
-        if subject := self._describe(jobs, Fit.OTHER_DATA, Fit.OTHER_CODE):
-            sentences.append(f"{subject} are not used, but their records are kept.")
-            if self.differing(jobs, Fit.OTHER_CODE):
-                sentences[-1] += (
-                    " If the edit of the code does not affect results, run the study with "
-                    "--keep_runs to use them."
-                )
-        if subject := self._describe(jobs, Fit.KEPT):
-            sentences.append(f"{subject} are still used, because --keep_runs was passed.")
-        planned = {job.identity for job in jobs}
-        if count := len(planned & self.incomplete - self.known.keys()):
-            sentences.append(
-                f"Earlier runs that did not record all metrics of this study ({count}) are not used."
-            )
-        identities = planned & self.known.keys()
-        used = [self.known[x] for x in identities if not self.matches[x].changes]
-        checksums = checksums_of(used, self.equivalents)
-        if mixed := [name for name, versions in checksums.items() if len(versions) > 1]:
-            sentences.append(
-                f"The runs used different versions of these inputs: {'; '.join(mixed)}. Run the "
-                "study with the current inputs to repeat the outdated runs."
-            )
-        return sentences
 
-    def notes_on_upgrade(self, jobs: Sequence[Job]) -> list[str]:
-        """Returns a sentence about the runs that are used although the package's code has changed."""
-        if not (subject := self._describe(jobs, Fit.ASSUMED)):
-            return []
-        return [
-            f"{subject} are still used, because they came with the checkout or are of an earlier "
-            f"version. {_RERUN_ADVICE}"
-        ]
+@dataclasses.dataclass
+class Selector:
+    """Selects a study's records. All attributes after the first two are the content of plan.json.
 
-    def _describe(self, jobs: Sequence[Job], *fits: Fit) -> str:
-        """Names the changed inputs, and begins a sentence about the runs that have these fits."""
-        if not (matches := self.differing(jobs, *fits)):
-            return ""
-        names = dict.fromkeys(str(change) for match in matches.values() for change in match.changes)
-        methods = dict.fromkeys(job.method for job in jobs if job.identity in matches)
-        return (
-            f"These inputs have changed: {'; '.join(names)}. The earlier runs of "
-            f"{', '.join(methods)} ({len(matches)})"
-        )
+    Attributes:
+      study: The study.
+      results: Its results directory.
+      resolved: The plan that last ran; see `_plan_changes.describe`.
+      inputs: The latest checksums of each input.
+      previous_inputs: The value of `inputs` before it last changed.
+      data_by_location: The checksums of the data, by a hash of the path in `data_dir`.
+      kept: A checksum for each pair of a run and a change that `--keep_runs` has accepted.
+      format: The format in which the study began.
+      first_inputs: The first checksums of each input, which complete the records of earlier formats.
+      first_labels: The first label settings, for the same records. None if the plan had several.
+      equivalents: The entries of `code.EQUIVALENTS` for the code that the study has run with.
+    """
 
+    study: Study
+    results: Path
+    resolved: dict[str, Any] = dataclasses.field(default_factory=dict)
+    inputs: Inputs = dataclasses.field(default_factory=dict)
+    previous_inputs: Inputs = dataclasses.field(default_factory=dict)
+    data_by_location: dict[str, Inputs] = dataclasses.field(default_factory=dict)
+    kept: list[str] = dataclasses.field(default_factory=list)
+    format: int = formats.FORMAT
+    first_inputs: Inputs = dataclasses.field(default_factory=dict)
+    first_labels: Settings | None = None
+    equivalents: dict[str, str] = dataclasses.field(default_factory=dict)
 
-def check(study: Study, results: Path, stored: StoredPlan | None = None) -> Check:
-    """Compares all records with a study's stored plan, which is read from `results` by default."""
-    folder = records.study_folder(study, results)
-    stored = stored or stored_plan.read(study, folder)
-    matcher = _Matcher(study, results, stored)
-    file = folder / "runs.jsonl"
-    own_records = records.read(file) if file.exists() else []
-    own_ids = {record["id"] for record in own_records}
-    implied_data_dir = _implied_data_dir(study, own_records)
-    result = Check(equivalents=stored.equivalents | user_code.EQUIVALENTS)
-    for record in records.versions(results, preferred=file):
-        assumed_labels = stored.first_labels if record["id"] in own_ids else {}
-        for identity, settings in records.filed_under(record, results, assumed_labels).items():
-            if records.lacks_keys(record, study.metrics):
+    @property
+    def folder(self) -> Path:
+        """The study's folder."""
+        return records.study_folder(self.study, self.results)
+
+    @property
+    def expected(self) -> Inputs:
+        """The inputs that the study's records must have."""
+        return self.inputs | self.data_by_location.get(_location(self.study), {})
+
+    @property
+    def needs_data_dir(self) -> bool:
+        """Whether the study has only ever run with a --data_dir that is now omitted."""
+        is_elsewhere = _location(self.study) not in self.data_by_location
+        has_directory = bool(self.data_by_location.keys() - {_DEFAULT_LOCATION})
+        return self.study.data_dir is None and is_elsewhere and has_directory
+
+    def own_records(self) -> list[Record]:
+        """Returns the records in the study's folder."""
+        file = self.folder / "runs.jsonl"
+        return records.read(file) if file.exists() else []
+
+    def changes(self, recorded: Inputs, now: Inputs) -> list[Change]:
+        """Returns the recorded parts that differ."""
+        return changes(recorded, now, self.equivalents | code.EQUIVALENTS)
+
+    def adopt(self, measured: Inputs) -> None:
+        """Makes the measured inputs the expected ones."""
+        if self.changes(self.inputs, measured):
+            self.previous_inputs = dict(self.inputs)
+        self.inputs |= measured
+        self.first_inputs = measured | self.first_inputs
+        checksums = {checksum for parts in measured.values() for checksum in parts.values()}
+        self.equivalents |= {old: new for old, new in code.EQUIVALENTS.items() if new in checksums}
+        data = {name: parts for name, parts in measured.items() if name.startswith(inputs.DATA)}
+        self.data_by_location.setdefault(_location(self.study), {}).update(data)
+
+    def keep(self, record: Record, found: Iterable[Change]) -> None:
+        """Declares that these changes do not affect the result of a run."""
+        self.kept = sorted({*self.kept, *(_key(record, change) for change in found)})
+
+    def not_kept(self, record: Record, found: Iterable[Change]) -> list[Change]:
+        """Returns the changes that `keep` has not accepted for a run."""
+        return [change for change in found if _key(record, change) not in self.kept]
+
+    def edits_of_shared_code(self, used: Iterable[Record]) -> list[tuple[Record, Change]]:
+        """Returns the user's runs that predate an edit to code such as the training step."""
+        now, own_runs = built_in_code.shared_checksum(), self._users_runs()
+        edits = []
+        for record in used:
+            before = record.get("made_with", {}).get("shared_code", now)
+            change = Change("ccl_jax", "shared code", before, now)
+            is_edit = before != now and not _is_upgrade(record, own_runs)
+            if is_edit and self.not_kept(record, [change]):
+                edits.append((record, change))
+        return edits
+
+    def check(self) -> Check:
+        """Compares all records of the results directory with the study."""
+        result, own_runs = Check(), self._users_runs()
+        implied_data_dir = _implied_data_dir(self.study, self.own_records())
+        for identity, settings, record in self._candidates():
+            if records.lacks_keys(record, self.study.metrics):
                 result.incomplete.add(identity)
                 continue
-            match = matcher.compare(record, settings)
+            match = self._compare(record, settings, own_runs)
             result.add(identity, record, match)
             if implied_data_dir and settings.get("data_dir") == implied_data_dir:
                 unnamed = {name: value for name, value in settings.items() if name != "data_dir"}
                 result.add(run_identity.identity_of(unnamed), record, match)
-    return result
+        return result
 
+    def current(self) -> dict[str, Record]:
+        """Returns the usable records, except those that `--rerun` has marked."""
+        marked = records.to_replace(self.results)
+        return {name: record for name, record in self.check().known.items() if name not in marked}
 
-class _Matcher:
-    """Compares records with a stored plan."""
+    def _candidates(self) -> Iterator[tuple[str, Settings, Record]]:
+        """Yields each record with the identity and the settings of a run that it may belong to."""
+        own_ids = {record["id"] for record in self.own_records()}
+        for record in records.versions(self.results, preferred=self.folder / "runs.jsonl"):
+            labels = self.first_labels if record["id"] in own_ids else {}
+            for identity, settings in records.filed_under(record, self.results, labels).items():
+                yield identity, settings, record
 
-    def __init__(self, study: Study, results: Path, stored: StoredPlan) -> None:
-        self.stored = stored
-        self.expected = stored.expected(study)
-        self.keep_runs = study.keep_runs
-        self.is_checkout = results.resolve() == _COMMITTED_RESULTS
-        self.trained_here = records.trained_here(results) if self.is_checkout else set()
+    def _users_runs(self) -> set[str] | None:
+        """Returns the runs that did not come with the checkout; None if the results are elsewhere."""
+        is_checkout = self.results.resolve() == _COMMITTED_RESULTS
+        return records.trained_here(self.results) if is_checkout else None
 
-    def compare(self, record: Record, settings: Settings) -> Match:
-        recorded = _inputs_of(record, settings, self.stored)
-        is_verified = inputs.covers_package(record.get("inputs", {}))
-        changes = self.stored.changes(recorded, self.expected)
-        if not changes:
-            return Match(Fit.EXACT if is_verified else Fit.ASSUMED)
-        code = inputs.code_names(settings)
-        if any(change.name not in code for change in changes):
-            return Match(Fit.OTHER_DATA, changes)
+    def _inputs_of(self, record: Record, settings: Settings) -> Inputs:
+        if inputs.covers_package(record):
+            return record["inputs"]
+        first = {
+            x: self.first_inputs[x] for x in inputs.readers(settings) if x in self.first_inputs
+        }
+        return formats.record_inputs(record, first)
+
+    def _compare(self, record: Record, settings: Settings, own_runs: set[str] | None) -> Match:
+        recorded, expected = self._inputs_of(record, settings), self.expected
+        if not (found := self.changes(recorded, expected)):
+            return Match(Fit.EXACT if inputs.covers_package(record) else Fit.ASSUMED)
+        components = inputs.code_names(settings)
+        if any(change.name not in components for change in found):
+            return Match(Fit.OTHER_DATA, found)
         # Another study may have repeated the run with code that this study has not run with yet.
-        if record.get("is_rerun") and not self.stored.changes(
-            recorded, self.expected | _loaded(code)
-        ):
+        if record.get("is_rerun") and not self.changes(recorded, expected | loaded(components)):
             return Match(Fit.EXACT)
-        previous = self.expected | {x: self.stored.previous_inputs.get(x, {}) for x in code}
-        key, previous_key = (
-            inputs.digest([record["id"], recorded, {x: plan.get(x) or None for x in code}])
-            for plan in (self.expected, previous)
-        )
-        if key in self.stored.kept_runs:
-            return Match(Fit.KEPT, changes, key, was_used=True)
-        if self.keep_runs:
+        remaining = self.not_kept(record, found)
+        is_upgrade = _is_upgrade(record, own_runs) and all(x.is_built_in for x in remaining)
+        # An upgrade must not undo --keep_runs.
+        if not remaining or (is_upgrade and remaining != found):
+            return Match(Fit.KEPT, found, was_used=True)
+        if self.study.keep_runs:
             # The latest record may belong to an edit that was undone.
-            was_kept = previous_key in self.stored.kept_runs
-            was_used = was_kept or not self.stored.changes(recorded, previous)
-            return Match(Fit.KEPT, changes, key, was_used)
-        is_committed = self.is_checkout and record["id"] not in self.trained_here
-        is_upgrade = is_committed or not is_verified or _version(record) != __version__
-        assumed = Match(Fit.ASSUMED, changes)
-        if is_upgrade and assumed.differs_only_in_package:
-            return assumed
-        return Match(Fit.OTHER_CODE, changes)
+            previous = expected | {x: self.previous_inputs.get(x, {}) for x in components}
+            was_used = not self.not_kept(record, self.changes(recorded, previous))
+            return Match(Fit.KEPT, found, was_used)
+        return Match(Fit.ASSUMED if is_upgrade else Fit.OTHER_CODE, found)
+
+    def _keep_as_before(self, keys: Sequence[str]) -> None:
+        """Accepts the changes of the runs that a plan.json of an earlier format has kept."""
+        for _, settings, record in self._candidates() if keys else ():
+            recorded = self._inputs_of(record, settings)
+            components = {x: self.expected.get(x) for x in inputs.code_names(settings)}
+            if formats.key_of_kept_run(record, recorded, components) in keys:
+                self.keep(record, self.changes(recorded, self.expected))
 
 
-def current(study: Study, results: Path, stored: StoredPlan | None = None) -> dict[str, Record]:
-    """Returns the usable records, except those that `--rerun` has marked."""
-    marked = records.to_replace(results)
-    known = check(study, results, stored).known
-    return {identity: record for identity, record in known.items() if identity not in marked}
+def read(study: Study, results: Path) -> Selector:
+    """Returns the selector in a study's plan.json, or a new one if there is no such file."""
+    file = records.study_folder(study, results) / FILE
+    if not file.exists():
+        first, *others = (run_identity.label_settings(vars(x)) for x in inputs.configs_of(study))
+        return Selector(
+            study, results, first_labels=None if any(x != first for x in others) else first
+        )
+    try:
+        stored = dict(limits.parse(json.loads, file.read_bytes()))
+        earlier_keys = stored.pop("kept_runs", [])
+        selector = Selector(study, results, **stored)
+    except (ValueError, TypeError) as error:
+        raise ValueError(
+            f"{file} is corrupt or from a later version ({error}). Delete it and run the study "
+            "again; finished runs are kept."
+        ) from error
+    selector._keep_as_before(earlier_keys)
+    return selector
+
+
+@contextlib.contextmanager
+def updating(study: Study, results: Path) -> Iterator[Selector]:
+    """Yields the study's selector, and then stores it. Other processes wait meanwhile."""
+    with records.changing(records.study_folder(study, results) / "runs.jsonl"):
+        yield (selector := read(study, results))
+        content = {k: x for k, x in vars(selector).items() if k not in ("study", "results")}
+        records.replace(selector.folder / FILE, json.dumps(content, indent=1) + "\n")
+
+
+def check(study: Study, results: Path) -> Check:
+    """Compares all records with the inputs that a study last ran with."""
+    return read(study, results).check()
+
+
+def current(study: Study, results: Path) -> dict[str, Record]:
+    """Returns `Selector.current` for the inputs that a study last ran with."""
+    return read(study, results).current()
 
 
 def preview(study: Study, results: Path) -> dict[str, Record]:
     """Returns the records that the study would use if it ran now. Writes nothing."""
-    stored = stored_plan.read(study, records.study_folder(study, results))
-    stored.add(study, stored_plan.measure(study)[0])
-    return current(study, results, stored)
+    selector = read(study, results)
+    selector.adopt(inputs.measure(study)[0])
+    return selector.current()
 
 
-def changes_since_run(study: Study, results: Path) -> list[str]:
-    """Returns sentences about edits to the plan or the loaded code since the study last ran."""
-    stored = stored_plan.read(study, records.study_folder(study, results))
-    sentences = []
-    loaded = _loaded(stored.inputs)
-    changes = stored.changes(stored.inputs, loaded)
-    if changes and _selects_other_records(study, results, stored, loaded):
-        names = map(str, changes)
-        sentences.append(
-            f"This code has changed since the study ran: {'; '.join(names)}. The report shows the "
-            "runs of the earlier code; run the study again to update them."
-        )
-    resolved = stored_plan.describe(study)
-    # A report may select other seeds with a flag.
-    if edits := [x for x in stored.resolved if x != "seeds" and stored.resolved[x] != resolved[x]]:
-        sentences.append(
-            f"These plan fields changed since the last run: {', '.join(edits)}. The report shows "
-            "only runs that match the current plan."
-        )
-    return sentences + stored_plan.notes_on_defaults(study, stored)
+def loaded(names: Iterable[str]) -> Inputs:
+    """Returns the checksums of the loaded code. A report must not import the file of a model."""
+    return code.of(x for x in names if not model_files.is_file(x.removeprefix("model ")))
 
 
-def _loaded(names: Iterable[str]) -> Inputs:
-    """Returns the checksums of the loaded code, for the inputs that are registered components."""
-    return {name: parts for name in names if (parts := user_code.checksums(name))}
-
-
-def _selects_other_records(study: Study, results: Path, stored: StoredPlan, code: Inputs) -> bool:
-    """Whether running the study with other code would replace any of its records."""
-    file = records.study_folder(study, results) / "runs.jsonl"
-    own_ids = {record["id"] for record in records.read(file)} if file.exists() else set()
-    before = check(study, results, stored).known
-    after = check(study, results, dataclasses.replace(stored, inputs=stored.inputs | code)).known
-    return any(after.get(x) != record for x, record in before.items() if record["id"] in own_ids)
-
-
-def notes_on_age(used: Sequence[Record]) -> list[str]:
-    """Returns sentences about reused records of other releases, or of other code."""
-    sentences = []
-    if others := sorted({_version(record) for record in used} - {__version__}):
-        sentences.append(
-            f"Runs of ccl_jax {', '.join(others)} are reused with version {__version__}. "
-            f"{_RERUN_ADVICE}"
-        )
-    if count := len({record["id"] for record in used if _predates_edit(record)}):
-        sentences.append(
-            f"The code of ccl_jax has changed since {count} of the runs were made, but they are still "
-            f"used. {_RERUN_ADVICE}"
-        )
-    if count := count_unverified(used):
-        sentences.append(
-            f"Runs without checksums of their data ({count}) are assumed to match the current data."
-        )
-    if count := len({x["id"] for x in used if not inputs.covers_package(x.get("inputs", {}))}):
-        sentences.append(
-            f"Runs without checksums of the built-in methods ({count}) are reused even if you have "
-            f"edited these. {_RERUN_ADVICE}"
-        )
-    return sentences
-
-
-def before_shared_edit(
-    jobs: Sequence[Job], known: Mapping[str, Record], results: Path
-) -> dict[str, str]:
-    """Returns the methods of the user's runs that predate an edit to code such as the training step.
-
-    Each key identifies a run and the present code in `StoredPlan.kept_runs`.
-    """
-    checksum = package_code.shared_checksum()
-    is_checkout = results.resolve() == _COMMITTED_RESULTS
-    trained_here = records.trained_here(results)
-    methods = {}
-    for job in jobs:
-        record = known.get(job.identity)
-        if record is None or (is_checkout and record["id"] not in trained_here):
-            continue
-        recorded = record.get("made_with", {}).get("shared_code", checksum)
-        if recorded != checksum and _version(record) == __version__:
-            methods[inputs.digest([record["id"], recorded, checksum])] = job.method
-    return methods
-
-
-def _predates_edit(record: Record) -> bool:
-    """Whether a record is of this release, but of other code."""
-    checksum = record.get("made_with", {}).get("package_code")
-    return _version(record) == __version__ and checksum != package_code.checksum()
-
-
-def _version(record: Record) -> str:
+def version(record: Record) -> str:
+    """Returns the release of ccl_jax that has made a record."""
     return record.get("made_with", {}).get("ccl_jax", __version__)
 
 
-def count_unverified(used: Sequence[Record]) -> int:
-    """Returns the number of distinct runs that have no checksums of their data."""
-    return len({record["id"] for record in used if "inputs" not in record})
+def _is_upgrade(record: Record, own_runs: set[str] | None) -> bool:
+    """Whether other code inside ccl_jax is probably no edit by the user."""
+    is_committed = own_runs is not None and record["id"] not in own_runs
+    is_earlier = formats.is_earlier(record) or not inputs.covers_package(record)
+    return is_committed or is_earlier or version(record) != __version__
 
 
-def checksums_of(
-    used: Sequence[Record], equivalents: Mapping[str, str] = user_code.EQUIVALENTS
-) -> dict[str, list[str]]:
-    """Returns the distinct checksums that records state for each part of each input.
-
-    The modules of the package count as one part of an input, because each input has many.
-    """
-    checksums: dict[str, set[str]] = {}
-    for record in used:
-        for name, parts in record.get("inputs", {"the extensions": _own_code(record)}).items():
-            in_package = inputs.package_parts(parts)
-            shown = {part: parts[part] for part in parts.keys() - in_package.keys()}
-            if in_package:
-                shown[f"{package_code.NAME} code"] = inputs.digest(in_package)
-            for part, checksum in inputs.translate(shown, equivalents).items():
-                checksums.setdefault(f"{part} of {name}", set()).add(checksum)
-    return {name: sorted(versions) for name, versions in sorted(checksums.items())}
+def _key(record: Record, change: Change) -> str:
+    return digest([record["id"], change])
 
 
-def _inputs_of(record: Record, settings: Settings, stored: StoredPlan) -> Inputs:
-    """Completes the checksums of an earlier record with the first ones that the study has measured.
-
-    Before format 6, a record has checksums only for the user's files that define its components.
-    """
-    first = stored.first_inputs
-    recorded = record.get("inputs")
-    if recorded is None:
-        own_code = _own_code(record)
-        recorded = {
-            name: {
-                part: own_code.get(part, own_code.get(Path(part).name, checksum))
-                for part, checksum in first[name].items()
-                if not package_code.is_package_part(part)
-            }
-            for name in inputs.readers(settings).keys() & first.keys()
-        }
-    if inputs.covers_package(recorded):
-        return recorded
-    return recorded | {
-        name: recorded.get(name, {}) | inputs.package_parts(first[name])
-        for name in inputs.code_names(settings)
-        if name in first
-    }
-
-
-def _own_code(record: Record) -> dict[str, str]:
-    return record.get("made_with", {}).get("own_code", {})
+def _location(study: Study) -> str:
+    """Returns a hash instead of the path, because results are often published."""
+    data_dir = study.defaults.data_dir
+    return digest(str(Path(data_dir).resolve())) if data_dir else _DEFAULT_LOCATION
 
 
 def _implied_data_dir(study: Study, own_records: Sequence[Record]) -> str | None:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ccl_jax.runs.inputs import digest
 from ccl_jax.runs.reporting import statistics
 from experiments.study import (
     effects,
@@ -27,7 +28,6 @@ from experiments.study import (
     run_identity,
     scores,
     search,
-    stored_plan,
 )
 from experiments.study.outcome import Outcome, Table, as_table, lost
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of
@@ -157,7 +157,7 @@ def spaces(study: Study, folder: Path) -> dict[tuple[str, Cell], str]:
     """Returns a checksum of each search: of its ranges, and of all that determines its scores."""
     if study.tune is None or not study.tune.trials:
         return {}
-    expected = stored_plan.read(study, folder).expected(study)
+    expected = reuse.read(study, folder.parent).expected
     checksums = {}
     for pair in study.tuning_pairs():
         trials = study.space(*pair).ends()
@@ -166,7 +166,7 @@ def spaces(study: Study, folder: Path) -> dict[tuple[str, Cell], str]:
         ]
         names = {name for each in settings for name in inputs.readers(each)}
         contents = sorted(x for name in names for x in expected.get(name, {}).values())
-        checksums[pair] = inputs.digest([trials, settings, contents, study.metrics[0]])
+        checksums[pair] = digest([trials, settings, contents, study.metrics[0]])
     return checksums
 
 

@@ -26,6 +26,7 @@ from ccl_jax.network import Speeds
 from ccl_jax.network.settings import SPEED_SETTINGS
 from ccl_jax.network.speeds import Rates
 from ccl_jax.runs import api, preparation
+from ccl_jax.runs.inputs import changes
 from experiments.study import _exchange, _paths, inputs, records
 from experiments.study.plan import Job
 from experiments.study.records import Record
@@ -223,7 +224,7 @@ class Timer:
         uses_own_links = self.speeds(record).latency_ms == self._setting(record, "latency_ms")
         config = self._configs[record["id"]]
         for name, read in inputs.network_readers(record["settings"], uses_own_links).items():
-            if inputs.changes(record.get("inputs", {}), {name: read(config)}):
+            if changes(record.get("inputs", {}), {name: read(config)}):
                 raise ValueError(f"The {name} has changed since the run. Restore it.")
 
 

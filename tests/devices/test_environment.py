@@ -81,11 +81,8 @@ def test_differences():
         "jax_enable_x64 True -> default",
         "xla_flags default -> --xla_x",
     ]
-    own = [MADE | {"own_code": {"mine.py": digest}} for digest in ("a1", "b2")]
-    assert provenance.differences(*own) == ["mine.py a1 -> b2"]
-    assert provenance.differences(own[0], own[0]) == []
     # An older run tells less, or settings of JAX that change no numbers.
     guarded = {"jax_settings": {"jax_transfer_guard": "log"}}
     assert provenance.differences(MADE | guarded, MADE | {"jax_settings": {}}) == []
-    assert provenance.differences(MADE, own[0]) == []
+    assert provenance.differences(MADE, MADE | {"plain_layers": True}) == []
     assert provenance.differences({"jax": "0"}, MADE) == ["jax 0 -> 1"]

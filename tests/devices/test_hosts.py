@@ -210,7 +210,7 @@ from pathlib import Path
 from ccl_jax import Config, prepare
 from ccl_jax.devices import hosts
 from ccl_jax.runs import sweep
-from ccl_jax.runs.preparation import provenance
+from ccl_jax.runs.preparation import run_inputs
 
 port, me, folder = sys.argv[1], int(sys.argv[2]), Path(sys.argv[3])
 hosts.join(f"localhost:{port}", 2, me)
@@ -229,7 +229,7 @@ _, (config,) = sweep.members(config.replace(workdir=str(folder)), {"": config})
 run = prepare(config)
 print(run.plan.devices)
 try:
-    provenance.agree(run.config, run.checksums)
+    run_inputs.agree(run)
 except ValueError as error:
     print(error)
 """

@@ -1,13 +1,14 @@
 """A compressor in an extension: in a command, in the checksums of runs and studies, and at sites."""
 
-import hashlib
 import json
 import sys
 
 import pytest
 
 import ccl_jax
-from ccl_jax.runs.preparation import own_code
+from ccl_jax._core import syntax
+from ccl_jax.runs.inputs import changes, code, describe
+from ccl_jax.runs.preparation import run_inputs
 from experiments import extensions
 from experiments.study import inputs
 from tests.support import array_sites, real_sites, tiny_main
@@ -38,15 +39,17 @@ def extension(tmp_path, registries):
 def test_the_checksums_of_runs_and_studies_cover_it(extension):
     extensions.load(str(extension))
     config = ccl_jax.Config(dataset="digits", compression="rand-k:5")
-    checksum = hashlib.sha256(RAND_K.encode()).hexdigest()[:12]
-    assert own_code.file_checksums(config) == {extension.name: checksum}
-    assert own_code.file_checksums(config.replace(compression="sign")) == {}
+    checksum = syntax.checksum(RAND_K.encode())
+    assert code.users_files(run_inputs.of_code(config)) == {
+        f"{extension.name} of compressor rand-k": checksum
+    }
+    assert code.users_files(run_inputs.of_code(config.replace(compression="sign"))) == {}
 
     before = inputs.of(config)
     extension.write_text(RAND_K.replace("8 * count", "4 * count + 4"))
     extensions.load(str(extension))
-    changed = inputs.differences(before, inputs.of(config))
-    assert changed == [f"{extension.name} of compressor rand-k"]
+    changed = describe(changes(before, inputs.of(config)))
+    assert changed == f"{extension.name} of compressor rand-k"
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from ccl_jax import graphs
 from ccl_jax.algorithms import capabilities
 from ccl_jax.graphs import SparseRounds
 from ccl_jax.network import Faults, Network, Speeds
-from ccl_jax.runs.preparation import provenance
+from ccl_jax.runs.preparation import provenance, run_inputs
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.step import routing
 from tests.support import tiny_main
@@ -66,7 +66,7 @@ def test_building_and_checking_a_graph_holds_one_round_at_a_time(kind, registrie
     tracemalloc.start()
     try:
         graph = LARGE[kind]()
-        provenance.digest(provenance._arrays_of_graph(graph))
+        provenance.digest(run_inputs._arrays_of_graph(graph))
         assert graph.connected and graph.spectral_gap > 0
         assert graph.directed == (kind in ("own weights", "sparse matrices", "generator"))
         peak_bytes = tracemalloc.get_traced_memory()[1]
@@ -122,7 +122,7 @@ def test_a_run_reads_only_the_sparse_form(no_dense_rounds, tmp_path):
 def test_graphs_keep_the_checksums_of_stored_runs(name, weights, checksum):
     """Stored runs have the checksums of dense arrays."""
     graph = graphs.make(name, 11, weights=weights, seed=1)
-    assert provenance.digest(provenance._arrays_of_graph(graph))[:12] == checksum
+    assert provenance.digest(run_inputs._arrays_of_graph(graph))[:12] == checksum
     assert provenance.digest([graph.weights, graph.neighbors, graph.mask])[:12] == checksum
 
 

@@ -68,7 +68,8 @@ def test_its_networks_are_trained_and_loaded(train, mine, tmp_path):
     right = run.predict(digits.test_images).argmax(-1) == digits.test_labels
     assert right.mean() == pytest.approx(summary["consensus_accuracy"])
     made_with = json.loads((workdir / "config.json").read_text())["made_with"]
-    assert "mine.py" in made_with["own_code"] and len(made_with["data"]["weights"]) == 12
+    assert "mine.py" in made_with["inputs"]["model source zoo"]
+    assert len(made_with["inputs"]["pretrained"]["weights"]) == 12
     del pretrained.REGISTRY["zoo"]
     with pytest.raises(ValueError, match="unknown model 'zoo:7'"):
         ccl_jax.load_run(workdir)

@@ -295,7 +295,9 @@ def test_a_simulation_does_not_depend_on_devices_chunks_or_interruptions(config,
     expected = ccl_jax.train(config).params["Dense_0"]["kernel"]
     other = config.replace(workdir=str(tmp_path / "other"), devices=2, chunk_steps=1)
     run, calls = ccl_jax.prepare(other), iter(range(100))
-    run.directory.create(vars(run.config) | {"made_with": {"format": 2} | run.checksums})
+    run.directory.create(
+        vars(run.config) | {"made_with": {"format": 2, "data": run.inputs["data"]}}
+    )
     with pytest.raises(trainer.Stopped):
         trainer._train(run, stop=lambda: 2 * (next(calls) > 4))
     assert 0 < json.loads(next(tmp_path.glob("other/**/progress.json")).read_text())["step"] < 8

@@ -63,7 +63,7 @@ def test_a_finished_run_returns_its_result_only_for_the_same_images(begun, capsy
     run, resume = begun
     agreed = []
     monkeypatch.setattr(hosts, "agree", agreed.append)
-    started = json.loads((run / "config.json").read_text())["made_with"]["data"]
+    started = json.loads((run / "config.json").read_text())["made_with"]["inputs"]["data"]
     assert set(started) == {"split", "graph", "images"}
     other = IMAGES.copy()
     other[0, 0, 0] ^= 1

@@ -1,6 +1,5 @@
 """Checksums of a user's code, and the refusal to resume a run whose method was edited."""
 
-import hashlib
 import importlib
 import linecache
 import sys
@@ -10,8 +9,11 @@ import pytest
 
 import ccl_jax
 from ccl_jax import algorithms, losses, models
+from ccl_jax._core import syntax
+from ccl_jax.runs import trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.preparation import own_code, provenance
+from ccl_jax.runs.inputs import built_in_code, code
+from ccl_jax.runs.preparation import run_inputs
 from experiments import extensions
 
 METHOD = """
@@ -24,8 +26,12 @@ losses.register("mine", summary="-", reference="-")(lambda own, heard, distance:
 """
 
 
+def users_files(config):
+    return code.users_files(run_inputs.of_code(config))
+
+
 def test_what_is_ours_has_none():
-    assert own_code.file_checksums(Config(topology="alternating:ring+star", lambda_m=0.1)) == {}
+    assert users_files(Config(topology="alternating:ring+star", lambda_m=0.1)) == {}
 
 
 def test_two_files_of_one_name(tmp_path, monkeypatch):
@@ -39,12 +45,11 @@ def test_two_files_of_one_name(tmp_path, monkeypatch):
         file.write_text(text)
         extensions.load(str(file))
     config = Config(algorithm="mine", feature_loss=("mine:1",))
-    assert own_code.file_checksums(config) == {
-        f"{folder}/mine.py": hashlib.sha256(text.encode()).hexdigest()[:12]
-        for folder, text in (("a", METHOD), ("b", LOSS))
+    assert users_files(config) == {
+        "mine.py of algorithm mine": syntax.checksum(METHOD.encode()),
+        "mine.py of loss mine": syntax.checksum(LOSS.encode()),
     }
-    alone = own_code.file_checksums(config.replace(feature_loss=()))
-    assert alone == {"mine.py": hashlib.sha256(METHOD.encode()).hexdigest()[:12]}
+    assert users_files(config.replace(feature_loss=())).keys() == {"mine.py of algorithm mine"}
 
 
 CELL = """
@@ -85,7 +90,7 @@ def test_only_the_used_definitions_of_a_notebook_count(old, new, is_same, monkey
         del models.MODELS["mine"]
         monkeypatch.setitem(linecache.cache, name, (len(text), None, text.splitlines(True), name))
         exec(compile(text, name, "exec"), vars(notebook))
-        return own_code.method_checksums(Config(model="mine"))
+        return code.of(["model mine"])["model mine"]["definition"]
 
     assert (run_cell(CELL) == run_cell(CELL.replace(old, new))) == is_same
 
@@ -105,20 +110,22 @@ def test_a_run_resumes_after_a_comment_but_not_after_an_edit(tmp_path, monkeypat
         importlib.import_module("own_method")
         return ccl_jax.prepare(config.replace(resume=resume))
 
-    def check(run):
-        provenance.check_unchanged(run)
-
     run = prepare('NAME = "dsgd"', resume=False)
-    run.directory.create(vars(run.config) | {"made_with": provenance.made_with() | run.checksums})
-    check(prepare("NAME = 'dsgd'  # The simplest.", resume=True))
+    run.directory.create(trainer.settings_to_store(run))
+    run_inputs.check_resumed(prepare("NAME = 'dsgd'  # The simplest.", resume=True))
     edited = prepare('NAME = "dsgdm"', resume=True)
     with pytest.raises(ValueError, match=r"code of the algorithm mine has changed.*--init_from"):
-        check(edited)
+        run_inputs.check_resumed(edited)
 
-    stored = run.directory.settings()
-    del stored["made_with"]["method_code"]  # Format 8 has only the checksums of whole files.
-    run.directory.write_json("config.json", stored)
-    check(edited)
+
+def test_resuming_names_an_edited_built_in_method(tmp_path, monkeypatch, capsys):
+    config = Config(algorithm="dsgd", agents=2, partition="iid", workdir=str(tmp_path))
+    run = ccl_jax.prepare(config)
+    run.directory.create(trainer.settings_to_store(run))
+    file = "ccl_jax/algorithms/dsgd.py"
+    monkeypatch.setitem(built_in_code._SOURCES, file, built_in_code._SOURCES[file] + b"RATE = 2")
+    run_inputs.check_resumed(ccl_jax.prepare(config.replace(resume=True)))
+    assert f"was started: {file} of algorithm dsgd" in capsys.readouterr().err
 
 
 EDITABLE = """

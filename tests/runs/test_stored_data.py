@@ -9,10 +9,10 @@ import pytest
 from PIL import Image
 
 import ccl_jax
-from ccl_jax.runs import results
+from ccl_jax.runs import results, trainer
 from ccl_jax.runs.adapters import images
 from ccl_jax.runs.adapters.images import stored_data
-from ccl_jax.runs.preparation import provenance
+from ccl_jax.runs.preparation import run_inputs
 from experiments import predict
 
 PLAIN = [f"{'ab'[k % 2]}/{k:02}.png" for k in range(20)]
@@ -33,7 +33,8 @@ def start(tmp_path):
         small = {"agents": 2, "partition": "iid", "image_size": 8, "model": "resnet8", "epochs": 1}
         config = ccl_jax.Config(dataset=dataset, figures=False, **paths, **small, **settings)
         run = ccl_jax.prepare(config)
-        made_with = provenance.made_with() | run.checksums | {"format": format}
+        made_with = trainer.settings_to_store(run)["made_with"] | {"format": format}
+        made_with["data"] = dict(made_with.pop("inputs")["data"])
         if format < 9:
             made_with["data"].pop("sampled_images", None)
         run.directory.create(vars(run.config) | {"made_with": made_with})
@@ -45,12 +46,12 @@ def start(tmp_path):
 
 
 def resume(run, **changes):
-    provenance.check_unchanged(ccl_jax.prepare(run.config.replace(resume=True, **changes)))
+    run_inputs.check_resumed(ccl_jax.prepare(run.config.replace(resume=True, **changes)))
 
 
 def check_test_set(run):
     problem, data = images.divide(run.config)
-    has_same_split = provenance.has_same_split(run.directory, problem, data)
+    has_same_split = run_inputs.has_same_split(run.directory, problem, data)
     stored_data.check_test_set(run.config, run.directory, data.dataset, has_same_split)
 
 

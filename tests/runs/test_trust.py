@@ -165,12 +165,11 @@ def test_resuming_on_other_devices_agrees_to_rounding(tmp_path):
 def test_a_process_that_does_not_see_the_directory_reports_that(tmp_path, monkeypatch):
     monkeypatch.setattr(trainer.hosts, "is_first", lambda: False)
     monkeypatch.setattr(provenance, "made_with", dict)
-    monkeypatch.setattr(trainer.object_checksums, "of", lambda _: {})
-    monkeypatch.setattr(trainer.object_checksums, "of_own_model", lambda _: {})
-    monkeypatch.setattr(provenance, "agree", lambda *_: None)
+    monkeypatch.setattr(trainer.run_inputs, "complete", lambda _: {})
+    monkeypatch.setattr(trainer.run_inputs, "agree", lambda _: None)
     run = types.SimpleNamespace(
         config=CONFIG.replace(workdir=str(tmp_path / "run")),
-        checksums={},
+        privacy=None,
         directory=directory.RunDirectory(tmp_path / "run"),
     )
     with pytest.raises(ValueError, match="all hosts share"), contextlib.ExitStack() as stack:

@@ -9,7 +9,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax import tasks
-from ccl_jax.runs.preparation import provenance
+from ccl_jax.runs.preparation import provenance, run_inputs
 from tests.released import frozen_task
 from tests.released.test_runs import unpack
 
@@ -139,7 +139,7 @@ def test_other_closed_over_weights_are_refused(register, tmp_path, monkeypatch):
     define(register, closing_over(edited))
     with pytest.raises(ValueError, match="closes over have changed"):
         ccl_jax.load_run(tmp_path)
-    monkeypatch.setattr(provenance, "__version__", "9")  # Then the traced model is not compared.
+    monkeypatch.setattr(run_inputs, "__version__", "9")  # Then the traced model is not compared.
     with pytest.raises(ValueError, match="closes over have changed"):
         ccl_jax.train(config.replace(resume=True, epochs=2))
 

@@ -72,11 +72,6 @@ def make_model(config: Config, num_classes: int) -> FineTuned:
     return finetuning.fine_tune(found.module, found.variables, config.train, found.pixels)
 
 
-def checksum(config: Config, num_classes: int) -> str | None:
-    """SHA-256 of the weights of the pretrained network; None where there is none."""
-    return _load(config, num_classes).checksum if pretrained.source_of(config.model) else None
-
-
 def identity(config: Config, num_classes: int = 2) -> dict[str, str]:
     """Everything that determines what the pretrained model computes, but not where its files are.
 

@@ -1,15 +1,16 @@
 """Ties a run to one pretrained checkpoint: records it, finds it again and detects changes.
 
 A run stores `model` as `hub:/ABSOLUTE/FOLDER` or `hub:OWNER/NAME@COMMIT`, and the checkpoint's
-identity as `made_with.pretrained`. An *unpinned* run has the name as it was typed, and
+identity as the input "pretrained". An *unpinned* run has the name as it was typed, and
 only a checksum of the weights.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from ccl_jax.models import finetuning, hub
+from ccl_jax.runs import inputs
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.storage.directory import RunDirectory
 
@@ -82,7 +83,7 @@ def locate(config: Config, directory: RunDirectory) -> Config:
 def check_unchanged(directory: RunDirectory, identity: Mapping[str, str]) -> None:
     """Raises ValueError if a checkpoint with this identity is not the one that a run started from."""
     if changes := _changes(directory, identity):
-        what = "weights" if "weights" in changes else "settings"
+        what = "weights" if any(change.part == "weights" for change in changes) else "settings"
         raise ValueError(
             f"{directory.path} was trained from {directory.settings()['model']}, whose {what} have "
             f'changed since ({_listed(changes)}). Restore the original files, or set "model" in '
@@ -116,19 +117,14 @@ def _is_unpinned(directory: RunDirectory) -> bool:
 
 
 def _recorded_identity(directory: RunDirectory) -> dict[str, str]:
-    made_with = directory.made_with()
-    weights = made_with.get("data", {}).get("weights")
-    return made_with.get("pretrained", {}) | ({"weights": weights} if weights else {})
+    return directory.inputs().get("pretrained", {})
 
 
-def _changes(directory: RunDirectory, identity: Mapping[str, str]) -> dict[str, tuple[str, str]]:
-    """The recorded and the current value of everything that differs."""
-    return {
-        name: (before, identity[name])
-        for name, before in _recorded_identity(directory).items()
-        if identity.get(name, before) != before
-    }
+def _changes(directory: RunDirectory, identity: Mapping[str, str]) -> list[inputs.Change]:
+    """Another release may describe a checkpoint by other settings, so only common ones count."""
+    found = inputs.changes(directory.inputs(), {"pretrained": dict(identity)})
+    return [change for change in found if change.now is not None]
 
 
-def _listed(changes: Mapping[str, tuple[str, str]]) -> str:
-    return "; ".join(f"{name} was {before}, now {now}" for name, (before, now) in changes.items())
+def _listed(changes: Iterable[inputs.Change]) -> str:
+    return "; ".join(f"{x.part} was {x.before}, now {x.now}" for x in changes)

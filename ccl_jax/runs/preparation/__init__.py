@@ -5,9 +5,8 @@ run_data                    the division of the examples among the agents
 protection, feeding         the privacy mechanism and the batches of a run
 python_objects              the objects that `train` accepts in place of names
 location                    the interface that sites implement
-provenance, own_code        versions and checksums, which a resumed run must match
-object_checksums            the checksums of a user's functions
-closed_over                 the checksum of the frozen weights that a model closes over
+provenance                  the versions and devices with which a run is made
+run_inputs                  the checksums that a resumed or loaded run must match
 agent_groups                the number of agents that fit on an accelerator at once
 untrained                   finds examples outside the range of the model or the loss
 known_problems              warnings about settings that train badly

@@ -14,6 +14,7 @@ from ccl_jax.devices import parallel
 from ccl_jax.network import Network, Speeds
 from ccl_jax.privacy import Mechanism
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.inputs import Inputs
 from ccl_jax.runs.preparation import agent_groups, run_data
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.problem import Problem
@@ -40,8 +41,7 @@ class Run:
         of the run.
       steps: The total number of steps over all epochs. With `budget_seconds`, it is replaced when
         training starts.
-      checksums: The checksums of the data (`data`) and of the user's files and notebook cells
-        (`own_code`, `method_code`). `pretrained` identifies a pretrained model.
+      inputs: The checksums of its data and code; see `run_inputs`.
       objects: The Python objects that replace settings.
       untrained: The metrics of the untrained model, if the problem has asked for them.
 
@@ -58,7 +58,7 @@ class Run:
     plan: parallel.Plan
     procedure: Procedure
     steps: int
-    checksums: dict[str, dict[str, str]]
+    inputs: Inputs
     objects: Objects = dataclasses.field(default_factory=Objects, repr=False)
     untrained: Untrained | None = dataclasses.field(default=None, repr=False)
 
@@ -80,7 +80,6 @@ class Run:
         return dataclasses.replace(
             self.with_procedure(objective=dataclasses.replace(self.objective, privacy=mechanism)),
             data=dataclasses.replace(self.data, privacy=mechanism),
-            checksums=self.checksums | {"privacy": {"randomness": "secret"}},  # For config.json.
         )
 
     @property

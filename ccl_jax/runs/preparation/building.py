@@ -22,8 +22,8 @@ from ccl_jax.runs.preparation import (
     _speeds,
     _workdir,
     protection,
-    provenance,
     run_data,
+    run_inputs,
     untrained,
 )
 from ccl_jax.runs.preparation._run import Run
@@ -90,9 +90,9 @@ def build(
             config = config.replace(lr=problem.fine_tuning_rate(config))
         config = _procedure.with_defaults(config, objects, facts)
     procedure, data = _procedure_for(config, objects, problem, data, facts)
-    checksums = provenance.checksums(config, problem, data, procedure.network)
+    inputs = run_inputs.of(config, problem, data, procedure.network)
     steps = data.steps_per_epoch * config.epochs
-    run = Run(config, directory, problem, data, plan, procedure, steps, checksums, objects)
+    run = Run(config, directory, problem, data, plan, procedure, steps, inputs, objects)
     _check_ending(run)
     problem.check(run)
     run = _balancing.apply(untrained.checked(run))
@@ -105,7 +105,7 @@ def divide_as_stored(directory: RunDirectory) -> Divide:
 
     def divide(config: Config, problem: Problem) -> tuple[Problem, Data]:
         divided = run_data.divide(config, problem)
-        if not config.resume or provenance.has_same_split(directory, *divided):
+        if not config.resume or run_inputs.has_same_split(directory, *divided):
             return divided
         # Some partitions depend on the batch size, but a batch size is only chosen after the partition.
         problem, data = run_data.divide(config.replace(batch_size=0), problem)
@@ -118,7 +118,7 @@ def rebuild(run: Run, config: Config, problem: Problem, data: Data) -> Run:
     """Builds a variant of a run with another partition, graph, algorithm or length.
 
     This is much faster than `build`, because the model is not traced and the data are not hashed. The
-    result keeps the devices, directory and checksums of `run`, so it is meant for
+    result keeps the devices, directory and inputs of `run`, so it is meant for
     `Fitter.make_data_step`, not for `trainer.execute`.
 
     Args:
@@ -132,7 +132,7 @@ def rebuild(run: Run, config: Config, problem: Problem, data: Data) -> Run:
     facts = _facts(config, problem, data, run.plan, data.steps_per_epoch)
     procedure, data = _procedure_for(config, Objects(), problem, data, facts)
     steps = data.steps_per_epoch * config.epochs
-    rebuilt = Run(config, run.directory, problem, data, run.plan, procedure, steps, run.checksums)
+    rebuilt = Run(config, run.directory, problem, data, run.plan, procedure, steps, run.inputs)
     return _balancing.apply(rebuilt)
 
 

@@ -1,18 +1,13 @@
-"""Where results come from: versions, devices, settings of JAX, a user's own code, checksums of the data.
-
-The settings do not determine a run: the files behind `data_dir`, `file:PATH` or an extension may change,
-and each process reads its own. A resumed run and all its processes must therefore have equal checksums.
-"""
+"""What results are made with: versions, devices and settings of JAX; and what processes must share."""
 
 import functools
 import hashlib
 import importlib.metadata
-import itertools
 import os
 import platform
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,18 +17,11 @@ import numpy as np
 from ccl_jax._core import plain_layers
 from ccl_jax._core.launcher import without_password
 from ccl_jax.data.partition import Partition
-from ccl_jax.devices import environment, hosts
-from ccl_jax.graphs.topology import Topology
+from ccl_jax.devices import environment
 from ccl_jax.models import model_files, pretrained
-from ccl_jax.network import Network
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.fine_tuning import pinning
-from ccl_jax.runs.preparation import own_code
-from ccl_jax.runs.preparation._run import Run
-from ccl_jax.runs.preparation.run_data import Data
-from ccl_jax.runs.problem import Problem
 from ccl_jax.runs.storage import formats
-from ccl_jax.runs.storage.directory import RunDirectory, plain
+from ccl_jax.runs.storage.directory import plain
 from ccl_jax.version import __version__
 
 # Packages whose version can change a result.
@@ -66,21 +54,8 @@ _INSTRUCTION_SETS = {
     "amx_fp16": "AMX_FP16",
 }
 
-# The inputs that must not change during a run, with their names in messages.
-_FIXED = {
-    "examples": "set of examples",
-    "split": "split (labels or partition)",
-    "graph": "graph (or other weights)",
-    "links": "table of links",
-    "images": "set of inputs",
-    "sampled_images": "set of images",
-    "frozen": "set of frozen weights",
-}
-
-UNKNOWN = "-"
-"""Stands for a part of a checksum that could not be computed. It equals any other."""
-
-_COUNTS = "samples_by_agent_and_class"
+# The entries of a stored `made_with` that do not describe the software or the machine.
+_NOT_COMPARED = {"command", "inputs", "own_code", "privacy"}
 
 # Settings of which each of several processes may have its own.
 _OF_A_PROCESS = (
@@ -146,23 +121,6 @@ def git_commit(checkout: Path) -> str | None:
     return commit + "-dirty" * bool(differs) if Path(place) == checkout.resolve() else None
 
 
-def checksums(
-    config: Config, problem: Problem, data: Data, network: Network
-) -> dict[str, dict[str, str]]:
-    """Checksums of what a run trains on, `data`, of a user's own code and of a pretrained model."""
-    inputs = {"split": problem.split_checksum(data.partition), **problem.checksums()}
-    inputs["graph"] = digest(_arrays_of_graph(network.topology))[:12]
-    if isinstance(config.latency_ms, str) and network.speeds:
-        links = network.speeds.for_agents(config.agents).links
-        inputs["links"] = digest([links.latency_ms, links.bandwidth_mbps])[:12]
-    weights, identity = problem.pretrained_checksums()
-    if weights:
-        inputs["weights"] = weights[:12]
-    further = {"method_code": own_code.method_checksums(config), "pretrained": identity}
-    found = {"data": inputs, "own_code": own_code.file_checksums(config)}
-    return found | {name: entries for name, entries in further.items() if entries}
-
-
 def digest(arrays: Iterable[np.ndarray]) -> str:
     """Returns the SHA-256 of the values of arrays."""
     checksum = hashlib.sha256()
@@ -174,40 +132,6 @@ def digest(arrays: Iterable[np.ndarray]) -> str:
 def of_split(examples: Sequence[np.ndarray], shards: Partition) -> str:
     """Returns the checksum "split", given arrays that identify the training and the test examples."""
     return digest([*examples, *shards.indices, np.array(list(map(len, shards.indices)))])[:12]
-
-
-def has_same_split(directory: RunDirectory, problem: Problem, data: Data) -> bool:
-    """Whether the labels and the partition are those of a stored run, as far as it has recorded them."""
-    if checksum := directory.made_with().get("data", {}).get("split"):
-        return checksum == problem.split_checksum(data.partition)
-    if not (directory.path / "partition.json").exists():
-        return True
-    return directory.read_json("partition.json").get(_COUNTS) == plain(data.report[_COUNTS])
-
-
-def changed(stored: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
-    """Returns the names of the checksums that both have, and that differ."""
-
-    def differ(first: str, second: str) -> bool:
-        pairs = itertools.zip_longest(first.split(), second.split())
-        return any(x != y and UNKNOWN not in (x, y) for x, y in pairs)
-
-    return [name for name in now if differ(stored.get(name, now[name]), now[name])]
-
-
-def _arrays_of_graph(topology: Topology) -> Iterator[np.ndarray]:
-    """Yields the bytes of `weights`, `neighbors` and `mask`, one round at a time."""
-    incoming = topology.sparse.incoming
-    yield from topology.sparse.weights.dense_rows()
-    yield from (incoming.of_round(number).peers for number in range(topology.rounds))
-    yield from (incoming.of_round(number).mask for number in range(topology.rounds))
-
-
-def agree(config: Config, checksums: dict[str, dict[str, str]]) -> None:
-    """Makes sure that all processes are about to train the same run; a ValueError if they are not."""
-    data = checksums["data"]
-    model = shared_model(checksums.get("pretrained", {}))
-    hosts.agree(shared_settings(config) | data | model | checksums["own_code"])
 
 
 def shared_model(identity: Mapping[str, str]) -> dict[str, str]:
@@ -231,44 +155,6 @@ def shared_settings(config: Config) -> dict[str, Any]:
     return plain(shared | {"model": pretrained.source_of(config.model) or config.model})
 
 
-def check_unchanged(run: Run) -> None:
-    """Raises ValueError if the data, the graph, the model or the method of a stored run have changed.
-
-    Other versions or devices only cause a note.
-    """
-    directory, checksums = run.directory, run.checksums
-    before, path = directory.made_with(), directory.path
-    pinning.check_unchanged(directory, checksums.get("pretrained", {}))
-    inputs = [x for x in changed(before.get("data", {}), checksums["data"]) if x in _FIXED]
-    if "data" not in before and not has_same_split(directory, run.problem, run.data):
-        inputs.append("split")
-    new_run = f"start a new run from its model with --init_from={path}"
-    is_current = formats.has_current_rules(directory.settings())
-    if inputs:
-        others = " and another ".join(_FIXED[name] for name in inputs)
-        cause = "" if is_current else ", or this release reads or splits its data differently"
-        raise ValueError(
-            f"{path} was started with another {others}{cause}. Restore the original inputs, or "
-            f"{new_run}."
-        )
-    if doubt := run.problem.doubt_about_split(directory):
-        raise ValueError(f"{path} {doubt}, so it cannot be resumed. Instead, {new_run}.")
-    if edited := changed(before.get("method_code", {}), checksums.get("method_code", {})):
-        raise ValueError(
-            f"The code of the {' and the '.join(edited)} has changed since {path} was started, so "
-            f"resuming would mix two methods. Restore the original code, or {new_run}."
-        )
-    different = differences(before, made_with() | checksums)
-    changes = f"changed since {path} was started: {', '.join(different)}"
-    if not is_current:
-        hosts.note(
-            "note: The run is from an earlier release and continues under the current rules, so it "
-            f"may not end exactly as it would have; {changes}"
-        )
-    elif different:
-        hosts.note(f"warning: {changes}")
-
-
 def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """What may keep two runs from being equal to the bit, as "NAME BEFORE -> NOW".
 
@@ -277,7 +163,7 @@ def differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
 
     def told(made: Mapping[str, Any]) -> dict[str, Any]:
         found: dict[str, Any] = {}
-        for name in before.keys() & made.keys() - {"command", "objects", "data", "forward"}:
+        for name in before.keys() & made.keys() - _NOT_COMPARED:
             parts = made[name] if isinstance(made[name], dict) else {name: made[name]}
             if name == "jax_settings":
                 parts = {key: value for key, value in parts.items() if key in NUMERIC_SETTINGS}

@@ -78,6 +78,14 @@ class RunDirectory:
         """What the `settings_file` says that the run was started with."""
         return self.settings().get("made_with", {})
 
+    def inputs(self) -> dict[str, dict[str, Any]]:
+        """The record of the inputs that the run was started with; see `runs.inputs`."""
+        present = (name for name in formats.FILES_WITH_INPUTS if (self.path / name).exists())
+        try:
+            return formats.inputs(self.made_with(), {x: self.read_json(x) for x in present})
+        except (AttributeError, KeyError, TypeError, json.JSONDecodeError) as error:
+            raise ValueError(f"The checksums in {self.path} are damaged. Restore them.") from error
+
     def summary(self) -> dict[str, Any] | None:
         """What summary.json says, None if the run has not ended; a ValueError if it is damaged."""
         return self.read_json("summary.json") if (self.path / "summary.json").exists() else None

@@ -15,8 +15,9 @@ from typing import Any
 import numpy as np
 
 from ccl_jax import privacy
+from ccl_jax.runs.inputs.comparison import digest, is_built_in
 
-FORMAT = 14
+FORMAT = 15
 
 PRIVACY_DEFAULTS = {"dp_delta": 1e-5, "dp_unit": "image", "dp_secret": False}
 """The values of the privacy settings that were not passed, up to format 8. Format 9 stores None."""
@@ -26,6 +27,9 @@ _PRIVACY_GAPS = {
     "This excludes the earlier run": privacy.UNPROTECTED_START,
     "the task computes exact statistics": privacy.EXACT_SUMS,
 }
+
+FILES_WITH_INPUTS = ("frozen.json", "inputs.json")
+"""Up to format 14, these files of a run directory held further checksums of its inputs."""
 
 Arrays = dict[str, np.ndarray]
 
@@ -97,11 +101,54 @@ def implied_settings(stored: Mapping[str, Any], given: Mapping[str, Any]) -> dic
 
 def _made_with(stored: Mapping[str, Any]) -> dict[str, Any]:
     made = dict(stored["made_with"])
-    if of(stored) < 8 and "data" in made:  # The names in a table of links were numbered by row.
-        made["data"] = {name: x for name, x in made["data"].items() if name != "links"}
+    if "inputs" not in made:
+        made["inputs"] = _take_inputs(made, of(stored))
     if of(stored) < 9 and stored.get("dp_epsilon") is not None:
         made["budget_shares"] = 1  # Every agent with images of a patient spent the whole budget.
     return made
+
+
+def _take_inputs(made: dict[str, Any], format: int) -> dict[str, Any]:
+    """Moves the checksums out of `made_with`, where each kind had its own entry up to format 14."""
+    data, pretrained = dict(made.pop("data", {})), dict(made.pop("pretrained", {}))
+    if format < 8:  # The names in a table of links were numbered by row.
+        data.pop("links", None)
+    if "weights" in data:
+        pretrained["weights"] = data.pop("weights")
+    for name in ("objects", "forward"):  # Traces are comparable only within one format.
+        made.pop(name, None)
+    entries = {"data": data, "pretrained": pretrained}
+    for name, checksum in made.pop("method_code", {}).items():
+        entries[name.removesuffix(" in the script")] = {"definition": checksum}
+    return {name: parts for name, parts in entries.items() if parts}
+
+
+def inputs(made_with: Mapping[str, Any], files: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the record of a run's inputs, given the content of its `FILES_WITH_INPUTS` by name."""
+    record = dict(made_with.get("inputs", {}))
+    if made_with.get("format", 1) >= 15:  # A run that failed to start may have left such files.
+        return record
+    for name, parts in files.get("inputs.json", {}).items():
+        record[name] = record.get(name, {}) | parts
+    if weights := files.get("frozen.json", {}).get("closed_over"):
+        record["weights closed over"] = {"projections": weights["projections"]}
+        record[f"weights closed over on {weights['machine']}"] = {"values": weights["checksum"]}
+    return record
+
+
+def with_own_files(
+    recorded: Mapping[str, Any], made_with: Mapping[str, Any], components: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Adds the user's files to the inputs that `components` lists them for.
+
+    Up to format 14, `made_with` had the checksums of their bytes, without their components.
+    """
+    files, record = made_with.get("own_code", {}), dict(recorded)
+    for name, parts in components.items():
+        known = {part: files.get(part, files.get(part.rpartition("/")[2])) for part in parts}
+        if own := {part: x for part, x in known.items() if x and not is_built_in(part)}:
+            record[name] = own | record.get(name, {})
+    return record
 
 
 def checksums_prove_split(stored: Mapping[str, Any]) -> bool:
@@ -110,7 +157,8 @@ def checksums_prove_split(stored: Mapping[str, Any]) -> bool:
     Format 3 added a checksum of the images in memory. Any other checksum covers only the labels, which
     different splits of a folder share, but the rules for reading folders last changed in format 6.
     """
-    return of(stored) >= 6 or "images" in stored.get("made_with", {}).get("data", {})
+    recorded = stored.get("made_with", {}).get("inputs", {})
+    return of(stored) >= 6 or "images" in recorded.get("data", {})
 
 
 def guarantee(stored: Mapping[str, Any]) -> privacy.Guarantee:
@@ -417,6 +465,36 @@ def finished(record: Mapping[str, Any]) -> float:
         return made_with["finished"]
     date = made_with.get("date", "1970-01-01")
     return datetime.datetime.fromisoformat(f"{date}T00:00+14:00").timestamp()
+
+
+def has_inputs(stored: Mapping[str, Any]) -> bool:
+    """Whether a study records the inputs of a run with this config.json, as since format 6."""
+    return of(stored) >= 6
+
+
+def is_earlier(record: Mapping[str, Any]) -> bool:
+    """Whether a record states an earlier format, although its version may be the current one."""
+    return record.get("made_with", {}).get("format", FORMAT) < FORMAT
+
+
+def record_inputs(record: Mapping[str, Any], first: Mapping[str, Any]) -> dict[str, Any]:
+    """Completes the inputs of a study's record with the first ones that the study has measured.
+
+    Up to format 7, a record may lack the package's code. Up to format 5, it has only the user's files.
+    """
+    if "inputs" not in record:
+        own = with_own_files({}, record.get("made_with", {}), first)
+        return {name: parts | own.get(name, {}) for name, parts in first.items()}
+    completed = dict(record["inputs"])
+    for name, parts in first.items():
+        if built_in := {part: x for part, x in parts.items() if is_built_in(part)}:
+            completed[name] = completed.get(name, {}) | built_in
+    return completed
+
+
+def key_of_kept_run(record: Mapping[str, Any], recorded: Any, components: Any) -> str:
+    """Up to format 14, plan.json kept a run for one version of all its components."""
+    return digest([record["id"], recorded, components])
 
 
 def equivalent_settings(

@@ -1,10 +1,9 @@
 """The files that describe the frozen weights of a task's model, if it has any.
 
 frozen.npz    one copy of the parameters that `trainable` freezes, which the checkpoints omit
-frozen.json   the checksums of that file, and of the arrays that the model closes over
+frozen.json   the checksum of that file
 """
 
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -23,17 +22,14 @@ PyTree = Any
 NAME, _PARAMS = "frozen.json", "frozen.npz"
 
 
-def write(directory: RunDirectory, params: PyTree, closed_over: Mapping[str, Any]) -> None:
+def write(directory: RunDirectory, params: PyTree) -> None:
     """Writes the files, or removes those of an earlier start if nothing is frozen."""
     if not hosts.is_first():
         return
-    checksums: dict[str, Any] = {"closed_over": closed_over} if closed_over else {}
     if arrays := _by_name(trees.to_plain(params)):
         with replacing(directory.path / _PARAMS) as file:
             np.savez(file, **arrays)
-        checksums["params"] = fetch.sha256(directory.path / _PARAMS)
-    if checksums:
-        directory.write_json(NAME, checksums)
+        directory.write_json(NAME, {"params": fetch.sha256(directory.path / _PARAMS)})
     else:
         (directory.path / NAME).unlink(missing_ok=True)
 

@@ -28,7 +28,8 @@ from ccl_jax.privacy import (
 from ccl_jax.runs.adapters import images as image_adapter
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.preparation import Run, own_code, provenance, run_data
+from ccl_jax.runs.inputs import code
+from ccl_jax.runs.preparation import Run, provenance, run_data, run_inputs
 from ccl_jax.runs.preparation.location import DataLocation
 from ccl_jax.runs.summary import text_table
 from ccl_jax.sites import defaults
@@ -221,7 +222,7 @@ def must_agree(config: Config, dataset: Dataset | None) -> dict[str, Any]:
         **fingerprints.versions(),
         **provenance.shared_model(model),
         # The files may have other names at other sites.
-        "the code of the extensions": sorted(own_code.file_checksums(config).values()),
+        "the code of the extensions": sorted(code.users_files(run_inputs.of_code(config)).values()),
     }
 
 

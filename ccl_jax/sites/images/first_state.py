@@ -66,7 +66,7 @@ class _OverSites(DataLocation):
         """Returns the noisy sum of an earlier process if there is one, so the budget is spent once."""
         directory, data = self._run.directory, self._run.data
         assert data.privacy is not None
-        source = [self._run.checksums["data"]["images"], f"{std:.4g}", data.privacy.noise_share]
+        source = [self._run.inputs["data"]["images"], f"{std:.4g}", data.privacy.noise_share]
         if not (directory.path / _NOISY_SUM_FILE).exists():
             # A stored sum would tie the directory to a refused budget.
             if self._sums.refusal(self._messages.of_run(data, drawn)) is None:

@@ -15,7 +15,7 @@ from ccl_jax.devices import parallel
 from ccl_jax.runs import preparation
 from ccl_jax.runs.adapters.images import selection
 from ccl_jax.runs.config import MAY_DIFFER, Config
-from ccl_jax.runs.preparation import Run, protection, provenance
+from ccl_jax.runs.preparation import Run, protection, run_inputs
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.storage.directory import plain
 from ccl_jax.sites.driver import rehearsal
@@ -64,7 +64,7 @@ def train(
         data = _with_class_totals(data, _class_totals(config, data, sums))
     run = site_runs.build_on(config, data, choose_epochs, parallel.Plan(1)).with_secret_noise()
     if config.resume:
-        provenance.check_unchanged(run)
+        run_inputs.check_resumed(run)
     description.show_classes(run)
     run.directory.write_json("partition.json", run.data.report)
 

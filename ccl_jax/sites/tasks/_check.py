@@ -21,9 +21,7 @@ from ccl_jax.sites.tasks._setup import Numbers
 _FACT_TYPES: dict[str, type] = {"examples": int, "validation": int}
 
 
-def check(
-    config: Config, given: Collection[str], connection: Connection, code: Collection[str]
-) -> rehearsal.Findings:
+def check(config: Config, given: Collection[str], connection: Connection) -> rehearsal.Findings:
     """Rehearses the start of `train`. Nothing is summed, so the task's sums cover only this site."""
     config = _setup.with_defaults(config, given, len(connection.entries))
     config, connection = stopping.apply(config, connection)
@@ -53,7 +51,7 @@ def check(
         run = _setup.build(chosen, given, joint, connection, count)
         return run, messages.with_guarantee(planned, run.data)
 
-    settings = _setup.must_agree(config, connection, code) | _setup.schema_of(dataset)
+    settings = _setup.must_agree(config, connection) | _setup.schema_of(dataset)
     plan = checking.Plan(settings, planned, own_facts, _is_valid_facts, build)
     return checking.rehearse(config, connection, plan)
 

@@ -13,6 +13,7 @@ from ccl_jax.runs import alone, api
 from ccl_jax.runs.adapters.tasks import TaskProblem, agent_by_client, reading
 from ccl_jax.runs.config import MAY_DIFFER, Config
 from ccl_jax.runs.fine_tuning import pinning
+from ccl_jax.runs.inputs import code
 from ccl_jax.runs.preparation import Run, building, protection, provenance, run_data
 from ccl_jax.runs.preparation.python_objects import Objects
 from ccl_jax.runs.problem import Problem
@@ -68,13 +69,14 @@ def _pinned(config: Config) -> Config:
     return pinning.pin(config)
 
 
-def must_agree(config: Config, connection: Connection, code: Collection[str]) -> dict[str, Any]:
+def must_agree(config: Config, connection: Connection) -> dict[str, Any]:
     """Returns the values that must be equal at all sites, and are known before the task reads."""
     settings = provenance.shared_settings(config) | stopping.shared_settings(config, connection)
     own = {*MAY_DIFFER, *_PATHS, *privacy.OF_EACH_SITE}
     shared = {name: settings[name] for name in settings.keys() - own}
     shared |= provenance.shared_model(TaskProblem.identify_model(config))
-    checksum = fingerprint(frames.checksum(sorted(set(code))), [])
+    files = code.users_files(code.of([f"task {config.task}"]))
+    checksum = fingerprint(frames.checksum(sorted(set(files.values()))), [])
     return dict(sorted(shared.items())) | {"the code of the task": checksum}
 
 

@@ -36,7 +36,6 @@ def train(
     given: Collection[str],
     connection: Connection,
     arguments: Mapping[str, Any],
-    code: Collection[str],
 ) -> Row:
     """Trains to the end of the run, and evaluates the models on this site's test examples.
 
@@ -45,7 +44,6 @@ def train(
       given: The names of the settings that the user or a stored run has chosen.
       connection: The information with which this site connects.
       arguments: The same information as arguments of `train_at_site`.
-      code: The checksums of the files that define the task.
 
     Returns:
       The scores. They stay at this site, except in the pooled report on a table.
@@ -55,7 +53,7 @@ def train(
     config, connection = stopping.apply(config, connection)
     directory = RunDirectory(config.workdir or "")
     is_resumed, messages = has_begun(directory), _disclosure.TaskMessages(config, connection)
-    sums = Sums(messages, connection, arguments, _setup.must_agree(config, connection, code))
+    sums = Sums(messages, connection, arguments, _setup.must_agree(config, connection))
     site = _summing_site(config, connection, sums, messages)
     if is_resumed:
         site = reading.continuing(directory, site)
@@ -82,9 +80,9 @@ def train(
         model_state,
         examples=run.dataset.train,
         validation=held_out.examples if held_out else None,
-        checksum=run.checksums["data"]["examples"],
+        checksum=run.inputs["data"]["examples"],
         disclosure=messages.with_guarantee(messages.of_run(dataset), run.data),
-        settings=_setup.must_agree(config, connection, code) | _setup.schema_of(dataset),
+        settings=_setup.must_agree(config, connection) | _setup.schema_of(dataset),
         score=functools.partial(_scores.score, run),
         given=run.dataset.given,
     )
@@ -143,7 +141,7 @@ def _check_examples(run: Run) -> None:
     if may_be_random or not site_task_file.exists(run.directory):
         return
     stored = site_task_file.read(run.directory).examples
-    if stored not in ("", run.checksums["data"]["examples"]):
+    if stored not in ("", run.inputs["data"]["examples"]):
         raise ValueError(
             f"The task's examples have changed since {run.directory.path} was started. To continue, "
             "restore the original data, code and flags. Otherwise, pass a new --workdir at every site."

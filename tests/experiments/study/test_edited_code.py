@@ -12,8 +12,8 @@ import pytest
 from ccl_jax import models
 from ccl_jax._core import syntax
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.inputs import built_in_code, changes, code
 from experiments import extensions
-from experiments._support import package_code, user_code
 from experiments.study import (
     catalogue,
     figures,
@@ -53,8 +53,8 @@ TRACKING = "ccl_jax/algorithms/momentum_tracking.py"
 def restart():
     """Forgets the loaded code, as a new process would."""
     extensions.LOADED.clear()
-    user_code._loaded.clear()
-    user_code.EQUIVALENTS.clear()
+    code._registered.clear()
+    code.EQUIVALENTS.clear()
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +62,7 @@ def project(tmp_path, monkeypatch, registries, made):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delitem(sys.modules, "my_method", raising=False)
     monkeypatch.setattr(figures, "of_page", lambda outcome: [])
-    monkeypatch.setattr(user_code, "_loaded", {})
+    monkeypatch.setattr(code, "_registered", {})
     Path("mine.toml").write_text(PLAN)
     Path("my_method.py").write_text(METHOD)
 
@@ -70,7 +70,7 @@ def project(tmp_path, monkeypatch, registries, made):
 
     def record(config):
         record = made_up(plan.Job("plain", (), config)) | {"inputs": inputs.of(config)}
-        record["made_with"] |= {"package_code": package_code.checksum(), "finished": next(clock)}
+        record["made_with"] |= {"package_code": built_in_code.checksum(), "finished": next(clock)}
         return record
 
     made.record = record
@@ -81,12 +81,10 @@ def edit(monkeypatch):
     """Appends text to a file of the package, as far as the checksums are concerned."""
 
     def edit(file, text="\nFACTOR = 2\n"):
-        source = package_code._SOURCES[file] + text.encode()
-        monkeypatch.setitem(package_code._SOURCES, file, source)
-        package_code.checksum.cache_clear()
+        source = built_in_code._SOURCES[file] + text.encode()
+        monkeypatch.setitem(built_in_code._SOURCES, file, source)
 
-    yield edit
-    package_code.checksum.cache_clear()
+    return edit
 
 
 @pytest.fixture
@@ -118,14 +116,14 @@ def to_earlier_layout():
     of_bytes = hashlib.sha256(Path("my_method.py").read_bytes()).hexdigest()[:12]
 
     def earlier(checksums):
-        code = (
+        own = (
             {"algorithm mine": {"my_method.py": of_bytes}} if "algorithm mine" in checksums else {}
         )
-        return {"data digits": checksums["data digits"]} | code
+        return {"data digits": checksums["data digits"]} | own
 
     change_records(lambda record: record | {"inputs": earlier(record["inputs"])})
     stored = json.loads((FOLDER / "plan.json").read_text())
-    del stored["equivalents"], stored["kept_runs"]
+    del stored["equivalents"], stored["kept"]
     stored |= {name: earlier(stored[name]) for name in ("inputs", "first_inputs")}
     (FOLDER / "plan.json").write_text(json.dumps(stored))
 
@@ -182,12 +180,11 @@ def test_an_edit_in_the_checkout_repeats_the_runs_that_use_it(train, edit, file,
     assert (file in notes and "--keep_runs" in notes) == bool(repeated)
 
 
-def test_a_method_in_the_checkout_includes_its_helpers_but_not_shared_code(monkeypatch):
-    source = b"from ccl_jax import my_helper, trees\nfrom . import choco"
-    monkeypatch.setitem(package_code._SOURCES, "ccl_jax/algorithms/my_own.py", source)
-    monkeypatch.setitem(package_code._SOURCES, "ccl_jax/my_helper.py", b"")
-    files = package_code.of_module("ccl_jax.algorithms.my_own").keys()
-    assert {"ccl_jax/my_helper.py", "ccl_jax/algorithms/dsgd.py"} <= files
+def test_a_method_in_the_checkout_includes_other_methods_but_not_shared_code(monkeypatch):
+    source = b"from ccl_jax import trees\nfrom . import choco"
+    monkeypatch.setitem(built_in_code._SOURCES, "ccl_jax/algorithms/my_own.py", source)
+    files = built_in_code.of_module("ccl_jax.algorithms.my_own").keys()
+    assert {"ccl_jax/algorithms/choco.py", "ccl_jax/algorithms/dsgd.py"} <= files
     assert "ccl_jax/trees.py" not in files
 
 
@@ -195,7 +192,7 @@ def test_the_arguments_of_a_built_in_model_are_a_part_of_its_code():
     models.MODELS["mine"] = models.cifar_resnet(8)
     before = inputs.of(Config(model="mine"))
     models.MODELS["mine"] = models.cifar_resnet(14)
-    assert inputs.differences(before, inputs.of(Config(model="mine")))
+    assert changes(before, inputs.of(Config(model="mine")))
 
 
 def test_comments_repeat_nothing_and_are_not_reported(train, edit):
@@ -219,7 +216,7 @@ def test_runs_from_before_an_edit_to_shared_code_are_refused_unless_kept(train, 
 
     def record(config):
         found = plain(config)
-        found["made_with"]["shared_code"] = package_code.shared_checksum()
+        found["made_with"]["shared_code"] = built_in_code.shared_checksum()
         return found
 
     made.record = record
@@ -232,16 +229,21 @@ def test_runs_from_before_an_edit_to_shared_code_are_refused_unless_kept(train, 
     assert train("--keep_runs")[0] == train()[0] == []
 
 
-def test_shared_code_in_the_components_of_earlier_records_is_ignored():
-    expected = {"algorithm dsgd": {"ccl_jax/algorithms/dsgd.py": "1"}}
-    recorded = {
-        "algorithm dsgd": {"ccl_jax/algorithms/dsgd.py": "1", "ccl_jax/_core/ranges.py": "2"}
-    }
-    assert inputs.differences(recorded, expected) == []
-    replaced = {"algorithm dsgd": {"mine.py": "3"}}
-    assert inputs.differences(recorded, replaced) == [
-        "ccl_jax/algorithms/dsgd.py of algorithm dsgd"
-    ]
+def test_a_built_in_module_may_drop_out_but_a_method_may_not_be_replaced():
+    now = {"ccl_jax/algorithms/dsgd.py": "1", "ccl_jax registration": "2"}
+    recorded = {"algorithm dsgd": now | {"ccl_jax/_core/ranges.py": "3"}}
+    assert changes(recorded, {"algorithm dsgd": now}) == []
+    (change,) = changes(recorded, {"algorithm dsgd": {"mine.py": "4"}})
+    assert str(change) == "ccl_jax registration of algorithm dsgd"
+
+
+def test_kept_runs_survive_an_upgrade(train, edit):
+    train()
+    change_records(lambda record: record | {"made_with": {"ccl_jax": "0.0.1"}})
+    Path("my_method.py").write_text(METHOD + "UNUSED = 1")
+    assert train("--keep_runs")[0] == []
+    edit("ccl_jax/algorithms/quasi_global.py")
+    assert train()[0] == []
 
 
 def test_kept_runs_and_their_finding_stay_until_the_next_edit(train, edit):

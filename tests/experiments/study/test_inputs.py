@@ -10,6 +10,7 @@ import pytest
 from PIL import Image
 
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.inputs import changes, digest
 from experiments import extensions
 from experiments.study import inputs, run_identity
 
@@ -52,7 +53,7 @@ def measure(config):
 
 
 def changed_parts(before, config):
-    return [name.partition(" of ")[0] for name in inputs.differences(before, measure(config))]
+    return [change.part for change in changes(before, measure(config))]
 
 
 @pytest.mark.parametrize("dataset", ["folder", "folder-full"])
@@ -105,7 +106,7 @@ def test_a_changing_graph_from_a_file_keeps_the_checksum_of_stored_records(tmp_p
     config = Config(agents=3, topology=topology, weights="uniform")
     ring = [[0.333333] * 3] * 3
     chain = [[0.5, 0.5, 0.0], [0.333333] * 3, [0.0, 0.5, 0.5]]
-    assert inputs._graph(config) == {"edges and weights": inputs.digest([ring, chain])}
+    assert inputs._graph(config) == {"edges and weights": digest([ring, chain])}
 
 
 def load_anew(extension):
@@ -145,13 +146,10 @@ def test_modules_that_an_extension_imports_are_inputs(tmp_path, statement, regis
     load_anew(tmp_path / "mine.py")
     config = Config(model="mine")
     before = measure(config)
-    built_in = {f"ccl_jax/models/{name}.py" for name in ("lenet", "layers", "norm")}
-    assert before["model mine"].keys() - {"deep.py"} == {
-        "mine.py",
-        "layers.py",
-        "sizes.py",
-        *built_in,
-    }
+    parts = before["model mine"].keys()
+    assert {f"ccl_jax/models/{name}.py" for name in ("lenet", "layers", "norm")} <= parts
+    own = {part for part in parts if not part.startswith("ccl_jax/")} - {"deep.py", "definition"}
+    assert own == {"mine.py", "layers.py", "sizes.py"}
     assert "model mine" not in measure(Config())
 
     (package / "sizes.py").write_text("WIDTH = 2")
@@ -162,5 +160,5 @@ def test_modules_that_an_extension_imports_are_inputs(tmp_path, statement, regis
 
 def test_a_renamed_file_differs_only_if_its_content_does():
     recorded = {"model mine": {"a.py": "1", "helper.py": "2"}}
-    assert not inputs.differences(recorded, {"model mine": {"b.py": "1", "helper.py": "2"}})
-    assert inputs.differences(recorded, {"model mine": {"b.py": "3", "helper.py": "2"}})
+    assert not changes(recorded, {"model mine": {"b.py": "1", "helper.py": "2"}})
+    assert changes(recorded, {"model mine": {"b.py": "3", "helper.py": "2"}})

@@ -9,7 +9,8 @@ from pathlib import Path
 import matplotlib.image
 import pytest
 
-from experiments.study import catalogue, command, figures, inputs, outcome, records, report
+from ccl_jax.runs.inputs import digest
+from experiments.study import catalogue, command, figures, outcome, records, report
 from tests.support.messages import assert_mentions
 from tests.support.reported import STUDY, made_up
 
@@ -339,4 +340,4 @@ def test_a_committed_report_has_its_figures_and_a_short_current_finding(page):
         verdict, bullets = finding.read_text().strip().split("\n\n")
         assert len(verdict.split()) <= 25 and re.fullmatch(r"(- .*\n?){1,5}", bullets)
         binding = json.loads(finding.with_suffix(".json").read_text())
-        assert binding["text"] == inputs.digest(finding.read_text().split())
+        assert binding["text"] == digest(finding.read_text().split())

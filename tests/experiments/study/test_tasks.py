@@ -13,9 +13,9 @@ from matplotlib.figure import Figure
 
 from ccl_jax import load_run, tasks
 from ccl_jax.runs.config import Config
+from ccl_jax.runs.inputs import built_in_code, code
 from ccl_jax.training import metrics
 from experiments import extensions
-from experiments._support import package_code, user_code
 from experiments.study import (
     _ranking_figures,
     catalogue,
@@ -108,7 +108,7 @@ def load_task(text=TASK):
 def project(tmp_path, monkeypatch, registries):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    monkeypatch.setattr(user_code, "_loaded", {})
+    monkeypatch.setattr(code, "_registered", {})
     load_task()
     yield
     del sys.modules["line_task"]
@@ -449,12 +449,13 @@ def test_the_names_in_a_table_of_links_are_an_input():
 
 
 def test_the_code_of_a_task_is_an_input():
-    before = user_code.checksums("task line")
+    before = code.of(["task line"])["task line"]
     load_task(TASK.replace("** 2", "** 4"))
-    assert before.keys() == {"line_task.py"} and user_code.checksums("task line") != before
-    assert "ccl_jax/tasks/heart.py" in user_code.checksums("task heart")
+    assert before.keys() == {"line_task.py", "definition"}
+    assert code.of(["task line"])["task line"] != before
+    assert "ccl_jax/tasks/heart.py" in code.of(["task heart"])["task heart"]
     source = b"from ccl_jax.tasks import register, shakespeare"
-    assert package_code.used_by(source).keys() == {"ccl_jax/tasks/shakespeare.py"}
+    assert "ccl_jax/tasks/shakespeare.py" in built_in_code.used_by(source)
 
 
 def test_a_tuned_study_of_a_task_and_its_report_without_the_data(monkeypatch):

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from ccl_jax.runs.inputs import comparison
 from experiments.study import catalogue, command, explanation, inputs, outcome, records
 from experiments.study._remaining import Remaining
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
@@ -94,7 +95,7 @@ def test_a_table_of_links_is_found_next_to_the_plan_and_is_an_input(tmp_path):
     )
     assert first.identity == moved.identity == edited.identity
     assert inputs.of(first.config) == inputs.of(moved.config)
-    changes = inputs.differences(inputs.of(first.config), inputs.of(edited.config))
+    changes = list(map(str, comparison.changes(inputs.of(first.config), inputs.of(edited.config))))
     assert changes == ["links of table links.csv (agents=3)"]
 
 

@@ -12,7 +12,7 @@ from experiments.study import (
     ranking,
     records,
     report,
-    stored_plan,
+    reuse,
 )
 from experiments.study._quantities import Quantity
 from experiments.study.outcome import Outcome
@@ -171,7 +171,8 @@ def test_a_method_that_sends_nothing_is_a_level_in_the_costs_and_the_curves(writ
 def test_the_command_to_resume_has_the_data_directory_that_the_study_needs(page, write, tmp_path):
     assert "--data_dir" not in page()[1]
     trained = catalogue.load(write(PLAN), data_dir="/secret/place")
-    stored_plan.update(trained, tmp_path / "mine-digits", {})
+    with reuse.updating(trained, tmp_path) as selector:
+        selector.adopt({})
     _, text = page()
     assert "mine.toml --data_dir=DIR --results=" in text and "secret" not in text
     assert text.count("--data_dir") == 1

@@ -13,7 +13,7 @@ from ccl_jax.models import _checkpoint_files, hub, pretrained
 from ccl_jax.models.vit import ViT
 from ccl_jax.runs import api
 from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.preparation import provenance
+from ccl_jax.runs.preparation import provenance, run_inputs
 from tests.models.test_checkpoint_forms import update
 from tests.support import saved_run
 from tests.support.tiny import drawn
@@ -48,9 +48,11 @@ def store(path, model, earlier_release=False):
     """A run directory with the records of this release, or with those of the previous one."""
     run = ccl_jax.prepare(CONFIG.replace(model=model, workdir=str(path)))
     saved_run.save(path, run.config, saved_run.facts())
-    update(path / "config.json", made_with=run.checksums)
+    record = run.inputs | run.problem.inputs_of_model()
+    update(path / "config.json", made_with={"inputs": record})
     if earlier_release:
-        update(path / "config.json", model=model, made_with={"data": run.checksums["data"]})
+        data = record["data"] | {"weights": record["pretrained"]["weights"]}
+        update(path / "config.json", model=model, made_with={"data": data})
     return path
 
 
@@ -58,7 +60,7 @@ def resume(path, model):
     config = CONFIG.replace(model=model, workdir=str(path), resume=True)
     api.check_settings(config)
     run = ccl_jax.prepare(config)
-    provenance.check_unchanged(run)
+    run_inputs.check_resumed(run)
     return run
 
 

@@ -2,7 +2,7 @@
 
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -44,7 +44,8 @@ from ccl_jax.runs.adapters.images.predictor import ImagePredictor
 from ccl_jax.runs.adapters.images.sources import AnyDataset
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones, pinning
-from ccl_jax.runs.preparation import Run, object_checksums, provenance, python_objects, run_data
+from ccl_jax.runs.inputs import Inputs
+from ccl_jax.runs.preparation import Run, provenance, python_objects, run_data, run_inputs
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.problem import Learner, Problem, Request, Start, Testing, make_partition
 from ccl_jax.runs.storage.directory import RunDirectory
@@ -159,7 +160,7 @@ class ImageProblem(Problem):
         predictor = ImagePredictor(pinning.with_recorded_normalisation(model, config, files), info)
         if checks_model:
             traced = (as_functional(predictor.model), predictor.shapes, _one_image(info))
-            object_checksums.check_loaded_model(files, config, *traced)
+            run_inputs.check_loaded(files, config, *traced)
             _check_frozen_weights(files, predictor.model)
         return predictor
 
@@ -235,12 +236,9 @@ class ImageProblem(Problem):
             image_model.check_logits(model, dataset.image_shape, dataset.num_classes)
         augment.make(config.augment, dataset.image_shape[:2])
 
-    def pretrained_checksums(self) -> tuple[str | None, dict[str, str]]:
-        arguments = (self.config, self.dataset.num_classes)
-        return backbones.checksum(*arguments), backbones.identity(*arguments)
-
-    def has_own_model(self, checksums: Mapping[str, Mapping[str, str]]) -> bool:
-        return any(name.startswith("model ") for name in checksums.get("method_code", {}))
+    def inputs_of_model(self) -> Inputs:
+        identity = backbones.identity(self.config, self.dataset.num_classes)
+        return {"pretrained": identity} if identity else {}
 
     @functools.cached_property
     def seen(self) -> backbones.Seen:
@@ -430,7 +428,7 @@ def _frozen_weights(model: Any) -> dict[str, str]:
 
 
 def _check_frozen_weights(files: RunDirectory, model: Any) -> None:
-    if provenance.changed(files.made_with().get("data", {}), _frozen_weights(model)):
+    if run_inputs.changes(files, {"data": _frozen_weights(model)}):
         raise ValueError(
             f"The model's frozen weights have changed since {files.path} was trained, so its "
             "predictions would be wrong. Restore the weights that the model's file loads."

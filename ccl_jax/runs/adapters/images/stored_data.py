@@ -18,7 +18,9 @@ from ccl_jax.data.dataset import Dataset, ImageStore
 from ccl_jax.data.sets.file_names import is_image, part_of
 from ccl_jax.runs.adapters.images.sources import AnyDataset
 from ccl_jax.runs.config import OWN, Config
-from ccl_jax.runs.preparation.provenance import UNKNOWN, changed, digest
+from ccl_jax.runs.inputs import UNKNOWN
+from ccl_jax.runs.preparation import run_inputs
+from ccl_jax.runs.preparation.provenance import digest
 from ccl_jax.runs.storage import formats
 from ccl_jax.runs.storage.directory import RunDirectory
 
@@ -64,14 +66,14 @@ def check_test_set(
       config: The settings of the run.
       directory: Its directory.
       dataset: The images, as they are read now.
-      has_same_split: The result of `provenance.has_same_split`, unless the run is one of sites.
+      has_same_split: The result of `run_inputs.has_same_split`, unless the run is one of sites.
     """
     is_own = config.dataset in OWN or config.dataset.startswith("hub:")
     if not (is_own or config.domain or config.validation):
         return  # The test set is a published one.
-    recorded, problem = directory.made_with().get("data", {}), doubt_about_split(directory, dataset)
-    is_same = not changed(recorded, checksums(dataset))
-    if "images" not in recorded:
+    problem = doubt_about_split(directory, dataset)
+    is_same = not run_inputs.changes(directory, {"data": checksums(dataset)})
+    if "images" not in directory.inputs().get("data", {}):
         is_same = is_same and has_same_split
     if not is_same:
         problem = "was trained with other images, or with another split of them"

@@ -4,7 +4,7 @@ import copy
 import dataclasses
 import functools
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -31,7 +31,8 @@ from ccl_jax.runs.adapters.tasks._predictor import TaskPredictor
 from ccl_jax.runs.checkpoints import Checkpoints
 from ccl_jax.runs.config import BY_CLIENT, TASK, Config
 from ccl_jax.runs.fine_tuning import pinning
-from ccl_jax.runs.preparation import Run, closed_over, object_checksums, protection, provenance
+from ccl_jax.runs.inputs import Inputs
+from ccl_jax.runs.preparation import Run, protection, provenance, run_inputs
 from ccl_jax.runs.preparation.run_data import Data
 from ccl_jax.runs.problem import Learner, Problem, Request, Start, Testing
 from ccl_jax.runs.storage import frozen_file, task_file
@@ -90,7 +91,7 @@ class TaskProblem(Problem):
         )
         frozen = drawn = layout.frozen(params)
         if self._is_resumed:
-            closed_over.check_unchanged(directory, *self.initial[:3])
+            run_inputs.check_weights(directory, *self.initial[:3])
             frozen = frozen_file.read_params(directory, drawn, directory.checkpoints)
         elif layout.has_frozen:
             frozen = layout.frozen(self.initial_variables()[0])
@@ -149,10 +150,7 @@ class TaskProblem(Problem):
     @classmethod
     def restore(cls, request: Request, checkpoints: Path, checks_model: bool) -> TaskPredictor:
         config, files, module, _ = request
-        # The directory of a real site has no config.json with checksums to compare.
-        has_checksums = (files.path / "config.json").exists()
-        if has_checksums:
-            pinning.check_unchanged(files, cls.identify_model(config))
+        pinning.check_unchanged(files, cls.identify_model(config))
         if module is not None:
             raise ValueError(f"The task {config.task} has its own model. Omit `model`.")
         stored = task_file.read(files) or task_file.TaskFile((), {}, None)
@@ -168,9 +166,8 @@ class TaskProblem(Problem):
         predictor = TaskPredictor(task, model, shapes, inputs, stored.columns, profile)
         predictor.frozen = frozen_file.read_params(files, predictor.frozen, checkpoints)
         if checks_model:
-            closed_over.check_unchanged(files, model, shapes, inputs)
-        if checks_model and has_checksums:
-            object_checksums.check_loaded_model(files, config, model, shapes, inputs)
+            run_inputs.check_weights(files, model, shapes, inputs)
+            run_inputs.check_loaded(files, config, model, shapes, inputs)
         return predictor
 
     def partition(self, config: Config, min_samples: int) -> Partition:
@@ -214,8 +211,12 @@ class TaskProblem(Problem):
             gaps=terms.gaps + _checks.gaps_of_start(config, self.task, self._drawn)
         )
 
-    def has_own_model(self, checksums: Mapping[str, Mapping[str, str]]) -> bool:
-        return bool(checksums["own_code"])
+    def inputs_of_model(self) -> Inputs:
+        return super().inputs_of_model() | self._closed_over
+
+    @functools.cached_property
+    def _closed_over(self) -> Inputs:
+        return run_inputs.of_weights(*self.initial[:3])
 
     def traced_functions(self, batch_size: int) -> dict[str, tuple[Any, ...]]:
         batch = self.train.batch(np.zeros((1, batch_size), int))
@@ -332,12 +333,10 @@ class TaskProblem(Problem):
             run.directory.write_text("test_rows.csv", text.getvalue())
 
     def write_frozen(self, run: Run) -> None:
-        """Writes the frozen parameters, and the checksums of all frozen weights."""
-        identity = closed_over.identify(*self.initial[:3])
-        hosts.agree({"the checksum of the frozen weights": identity.get("checksum")})
+        """Writes the frozen parameters."""
         is_written = self._is_resumed and frozen_file.checksums(run.directory)
         if run.is_saved and not is_written:
-            frozen_file.write(run.directory, self.learner.frozen, identity)
+            frozen_file.write(run.directory, self.learner.frozen)
 
     def report(self, run: Run, rows: Sequence[Row], variables: dict[str, PyTree]) -> None:
         if self.dataset.is_table and run.is_saved and hosts.is_first():
