@@ -7,7 +7,6 @@ the same on every machine: a CPU's faster ways of a convolution, with more opera
 
 import functools
 import math
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -28,19 +27,11 @@ from ccl_jax.training import Objective
 @functools.cache
 def forward(model: str, num_classes: int, image_shape: tuple[int, int, int]) -> int:
     """Of one image; two for a multiply-add, nothing else is counted."""
-    return sum(by_layer(model, num_classes, image_shape).values())
-
-
-def by_layer(model: str, num_classes: int, image_shape: tuple[int, int, int]) -> Counter[str]:
-    """`forward` by the path of each layer, as `ResNet/layer1_0/conv1`; arguments as there."""
     # With any norm but "none", LeNet-5 spells its convolutions out.
     norm = "group" if model == "lenet5" else None
     apply, shapes = _forward(model, num_classes, image_shape, norm)
-    found: Counter[str] = Counter()
     with as_defined():
-        for eqn in jax.make_jaxpr(apply)(*shapes).jaxpr.eqns:
-            found[str(eqn.source_info.name_stack)] += _count(eqn)
-    return found
+        return count(jax.make_jaxpr(apply)(*shapes).jaxpr)
 
 
 @functools.cache

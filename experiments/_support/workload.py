@@ -15,8 +15,6 @@ import numpy as np
 from ccl_jax import Batch
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.devices.parallel import Plan
-from ccl_jax.graphs.topology import Topology
-from ccl_jax.network import Network
 from ccl_jax.runs import api, preparation
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fitting import Fitter
@@ -231,19 +229,3 @@ def memory() -> dict[str, int | None]:
 def peak_bytes(used: resource.struct_rusage) -> int:
     """Resident memory of a process, where macOS counts bytes, and Linux KiB."""
     return used.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-
-
-def gossip_programs(topology: Topology, params: dict) -> dict[str, Callable[[int], Any]]:
-    """Gossip of models `[agents, ...]` alone, on one device: by the matrix, and by neighbour sums."""
-
-    def program(mixing: str) -> Callable[[int], Any]:
-        network = Network(topology, mixing=mixing)
-
-        @jax.jit
-        def mix(tree):
-            talk = network.round(0)
-            return talk.mix(talk.send("params", tree))
-
-        return lambda steps: jax.block_until_ready([mix(params) for _ in range(steps)])
-
-    return {mixing: program(mixing) for mixing in ("dense", "sparse")}
