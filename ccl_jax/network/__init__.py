@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from ccl_jax.network import _events as events
     from ccl_jax.network import _link_file as link_file
     from ccl_jax.network import _link_table as link_table
-    from ccl_jax.network import _replay as replay
-    from ccl_jax.network import _timeline as timeline
     from ccl_jax.network._custom_compressor import CustomCompressor
     from ccl_jax.network._layouts import Layout
     from ccl_jax.network._layouts import guess as guess_layout

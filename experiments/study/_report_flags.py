@@ -6,13 +6,13 @@ from ccl_jax._core import ranges
 from ccl_jax.network import Speeds
 from ccl_jax.network.settings import SPEED_SETTINGS
 from ccl_jax.runs.config import Config
-from experiments.study import command, wall_clock
-from experiments.study.wall_clock import Assumptions
+from experiments.study import command, timer
+from experiments.study.timer import Assumptions
 
 
 def define() -> flags.FlagValues:
     """Returns the flags that select a study, with the flags for speeds and `--all`."""
-    values, defaults = command.define(), wall_clock.DEFAULTS
+    values, defaults = command.define(), timer.DEFAULTS
     by_agent = "one value, or a comma-separated list by agent"
     values.define_texts(
         bandwidth_mbps=f"modelled Mbit/s of an agent; {by_agent}; default: the run's own speeds, or "

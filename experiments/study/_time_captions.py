@@ -2,9 +2,10 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from experiments.study import records, wall_clock
+from experiments.study import records
 from experiments.study.outcome import Outcome
 from experiments.study.plan import Cell
+from experiments.study.timer import Assumptions
 
 _EQUAL = "At each grid point, all runs have the same budget of modelled time."
 _UNEQUAL = (
@@ -55,7 +56,9 @@ def notes(outcome: Outcome) -> list[str]:
 def network(outcome: Outcome) -> str:
     """States the speeds at which the runs are shown, and names the runs that have no time."""
     timer = outcome.timer
-    by_cell: dict[Cell, list[tuple[str, wall_clock.Assumptions]]] = {}
+    if not timer.has_speeds:
+        return ""
+    by_cell: dict[Cell, list[tuple[str, Assumptions]]] = {}
     for cell, method in outcome.pairs:
         for record in outcome.runs(cell, method).values():
             if not timer.obstacle(record):
@@ -73,7 +76,7 @@ def network(outcome: Outcome) -> str:
     return " ".join([*sentences, *_obstacles(outcome)])
 
 
-def _describe(runs: Sequence[tuple[str, wall_clock.Assumptions]]) -> str:
+def _describe(runs: Sequence[tuple[str, Assumptions]]) -> str:
     """Names the methods only for those speeds in which they differ."""
     methods = [method for method, _ in runs]
     computation, bandwidth, latency = (

@@ -373,8 +373,13 @@ KINDS: dict[str, Callable[..., Drawing]] = {
 }
 
 
+def cost_axes(outcome: Outcome) -> dict[str, str]:
+    """Returns the `AXES` of a report, which has modelled seconds only if there are speeds."""
+    return {k: name for k, name in AXES.items() if k != "seconds" or outcome.timer.has_speeds}
+
+
 def curves(outcome: Outcome) -> Drawing:
-    """The deciding metric against rounds, megabytes and modelled seconds; a row a cell.
+    """The deciding metric against each of the `cost_axes`; a row a cell.
 
     There is no panel for a metric that is known at the end of runs only.
     """
@@ -385,10 +390,10 @@ def curves(outcome: Outcome) -> Drawing:
 
     known = any(outcome.metric in record["rows"] for record in outcome.records)
     cells = outcome.cells[:MOST_CELLS] if known else []
-    treatment = outcome.deciding.treatment
+    treatment, costs = outcome.deciding.treatment, cost_axes(outcome)
     panels = [
         (_with_counts(", ".join(cell), outcome, [cell], treatment), partial(draw, cell, axis))
-        for cell, axis in itertools.product(cells, AXES)
+        for cell, axis in itertools.product(cells, costs)
     ]
     title = f"{_title(outcome.deciding)} during training"
     if not has_curves(outcome):
@@ -400,7 +405,7 @@ def curves(outcome: Outcome) -> Drawing:
     if (more := len(outcome.cells) - MOST_CELLS) > 0:
         caption += f" Grid points not shown: {more}; their curves are in runs.jsonl."
     legend = _legend(outcome, has_curves(outcome))
-    return Drawing("curves", title, caption, panels, 2.4, columns=3, legend=legend, shared="y")
+    return Drawing("curves", title, caption, panels, 2.4, len(costs), legend, shared="y")
 
 
 def against_time(outcome: Outcome) -> Drawing:
@@ -436,7 +441,7 @@ def _caption_of_curves(outcome: Outcome, has_lines: bool, remarks: Sequence[str]
         marks = "Markers are means, and bars span the lowest to the highest seed."
     if not has_curves(outcome):
         marks = f"Each run was evaluated only once; for learning curves, lower eval_every. {marks}"
-    return " ".join([marks, *remarks, _time_captions.network(outcome)])
+    return " ".join([marks, *remarks, _time_captions.network(outcome)]).strip()
 
 
 def _draw_curves(outcome: Outcome, cell: Cell, axis: str, axes: "Axes") -> None:

@@ -13,7 +13,7 @@ from ccl_jax.runs.reporting.statistics import Difference, Spread
 from experiments.study import _quantities, effects, records, scores
 from experiments.study.plan import Cell, Job, Study
 from experiments.study.records import Record
-from experiments.study.wall_clock import Assumptions, Timer, is_timed
+from experiments.study.timer import Assumptions, Timer, is_timed
 
 # What a curve can be drawn against.
 AXES = {

@@ -18,7 +18,7 @@
     rows       name -> list over the evaluated epochs; a run with speeds also has `modelled_seconds` and
                `samples_seen_per_agent` here
     cost       floating-point operations and communication rounds (`exchanges`) of a step, for
-               `wall_clock`; records of format 1 and 2 have an estimate of the rounds, and `flops` is
+               `timer`; records of format 1 and 2 have an estimate of the rounds, and `flops` is
                null if they could not be counted
     samples_by_agent_and_class
     made_with  versions, device, processor, settings of JAX, commit and date; a commit ending in "-dirty"

@@ -11,8 +11,9 @@ paper (table.tex, table.md and table.csv) are written to the same directory. Eac
 and a PDF file with one column-wide page per panel. If the directory contains a finding.md, the report
 starts with it: write a first paragraph of at most 25 words, followed by at most five bullets.
 
-A run with speeds is shown with its recorded modelled time. The flags for speeds time the runs again, and
-each replaces only its own speed. Asynchronous runs cannot be timed again.
+A run with speeds is shown with its recorded modelled time. The flags for speeds time all runs again,
+without data or training, and each replaces only its own speed. A note names the runs that cannot be
+timed again, such as asynchronous ones.
 
 With --only or fewer --seeds, an existing report is kept, and the new one is written to partial/.
 """
@@ -60,12 +61,12 @@ from experiments.study import (
 )
 from experiments.study._provenance import how_made, total_time
 from experiments.study._quantities import Quantity
-from experiments.study.outcome import AXES, MOST_SHORT_ROWS, Outcome, Table, as_table, capital
+from experiments.study.outcome import MOST_SHORT_ROWS, Outcome, Table, as_table, capital
 from experiments.study.plan import Study, Tune, curve_keys
 from experiments.study.records import Record
 from experiments.study.table_formats import escape_markdown as escape
 from experiments.study.table_formats import markdown
-from experiments.study.wall_clock import Assumptions
+from experiments.study.timer import Assumptions
 
 PAGE = "results.md"
 _COMMAND = "python -m experiments.report"
@@ -207,7 +208,7 @@ def page(outcome: Outcome, drawings: Sequence[figures.Drawing], results: Path, t
         ),
         (
             f"Cost to reach the target {outcome.deciding.name}",
-            markdown(_to_target(outcome), f"{_TARGET} {network}"),
+            markdown(_to_target(outcome), f"{_TARGET} {network}".strip()),
         ),
         ("Runs that diverged", markdown(_diverged(outcome))),
     ]
@@ -337,7 +338,7 @@ def _to_target(outcome: Outcome) -> Table:
     for target, pair in itertools.product(targets, outcome.pairs):
         row = {f"target {quantity.title}": f"{quantity.scale * target:g}{unit}"}
         row |= study.place(*pair)
-        for axis, name in ({"steps": "steps"} | AXES).items():
+        for axis, name in ({"steps": "steps"} | figures.cost_axes(outcome)).items():
             seeds, runs, mean = outcome.reached(*pair, axis, target)
             row["runs reaching the target"] = f"{seeds} of {runs}"
             row[name] = _cost_text(mean) if seeds else "never"

@@ -13,7 +13,9 @@ known_problems              warnings about settings that train badly
 """
 
 from ccl_jax.runs.preparation._procedure import (
+    Facts,
     first_exact_step,
+    make_procedure,
     make_topology,
     outline,
     with_gossip_defaults,

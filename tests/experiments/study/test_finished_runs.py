@@ -8,6 +8,7 @@ import pytest
 from ccl_jax import algorithms
 from experiments import flops, methods
 from experiments.study import catalogue, command, figures, outcome, records, report
+from experiments.study.timer import Assumptions
 from tests.support import tiny_main  # noqa: F401 (registers the model "mlp")
 from tests.support.reported import made_up
 from tests.support.studies import SMALL
@@ -42,7 +43,8 @@ def test_a_run_survives_a_failed_count_and_its_repetition_wins(
         patch.setattr(flops, "of_step", lambda *arguments: 1 / 0)
         command.run(other, results)
     assert "could not be counted" in capsys.readouterr().err
-    folder = report.write(outcome.Outcome(other, command.collect(other, results)), results, 1)
+    found = outcome.Outcome(other, command.collect(other, results), Assumptions(gflops=1))
+    folder = report.write(found, results, 1)
     assert "| unknown |" in (folder / "results.md").read_text()
     shutil.copytree(folder, tmp_path / "copy")
 

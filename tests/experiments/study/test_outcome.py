@@ -68,12 +68,10 @@ def test_a_run_that_several_cells_share_counts_once_in_a_mean(write):
     assert overall(outcome.Outcome(plan, runs), "chain").mean == pytest.approx(expected)
 
 
-def test_curves_against_rounds_bytes_and_time(found, study):
+def test_curves_against_rounds_and_bytes(found, study):
     record = found.runs(("alpha 1",), "plain")[0]
     assert found.along(record, "rounds") == [12, 24]
     assert found.along(record, "megabytes") == [1.0, 2.5]
-    # 12 rounds of 1 GFLOP at 10 GFLOP/s and 10 ms, and 8 Mbit at 100 Mbit/s.
-    assert found.along(record, "seconds") == pytest.approx([12 * 0.11 + 0.08, 24 * 0.11 + 0.2])
     assert found.reached(("alpha 1",), "plain", "megabytes", 0.7) == (3, 3, 2.5)
 
 
@@ -83,8 +81,6 @@ def test_megabytes_are_those_of_the_mean_agent_and_rounds_are_exchanges(study):
     record["summary"][most], record["rows"][most] = 5_000_000, [2_000_000, 5_000_000]
     found = outcome.Outcome(study, [(job, record)])
     assert found.along(record, "megabytes") == [1.0, 2.5]
-    # The agent that sends the most determines the time.
-    assert found.along(record, "seconds") == pytest.approx([12 * 0.11 + 0.16, 24 * 0.11 + 0.4])
     # An older record of CCL has no count. It exchanges in the steps 0, 5, 10, and then 15 and 20.
     record["settings"]["local_steps"], record["cost"]["exchanges"] = 5, 2 / 5
     assert found.along(record, "rounds") == [6, 10]

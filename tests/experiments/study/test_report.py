@@ -227,7 +227,11 @@ def partly(tmp_path):
     """The folder of a study of the project, of which 8 of 20 runs are there."""
     where = tmp_path / "first_three-digits"
     plan = catalogue.load("first_three")
-    records.write(where / "runs.jsonl", [made_up(job) for job in plan.jobs()[:8]])
+    found = [made_up(job) for job in plan.jobs()[:8]]
+    for record in found:  # A step sends 1000 parameters to two neighbours, so a report can time it.
+        record["summary"]["parameters"] = 1000
+        record["rows"] |= {"epoch": [1, 2], "bytes_sent_per_agent_max": [96_000, 192_000]}
+    records.write(where / "runs.jsonl", found)
     return where
 
 

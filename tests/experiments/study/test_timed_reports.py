@@ -41,7 +41,10 @@ def record_of(job):
         "modelled_seconds": [11.0 + job.config.seed, 24.0],
         "samples_seen_per_agent": [600, 1200],
     }
-    record["rows"] |= timed | {"communication_rounds": [12, 24]}
+    # A step sends 1000 parameters to two neighbours.
+    sent = {"communication_rounds": [12, 24], "bytes_sent_per_agent_max": [96_000, 192_000]}
+    record["rows"] |= timed | sent | {"epoch": [1, 2]}
+    record["summary"] |= {"parameters": 1000, "bytes_sent_per_agent": 192_000}
     record["summary"] |= {key: values[-1] for key, values in timed.items()} | {"steps": 24}
     if job.method == "alone":
         record["rows"] |= dict.fromkeys(
@@ -114,6 +117,14 @@ def test_the_page_opens_at_equal_time_and_states_the_networks(page):
         "For unequal, the modelled time assumes 0.5 to 1 s of computation per step (gossip, async) or "
         "0.25 s of computation per step (alone), 20 Mbit/s per agent and 0 ms of one-way latency."
     ) in opening
+
+
+def test_a_study_without_speeds_has_a_time_only_with_the_flags(page):
+    plan = "seeds = [0]\ntarget = 0.5\n[data.digits.settings]\nagents = 3\n[methods]\ngossip = {}"
+    assert "modelled" not in page(plan=plan)[1]
+    _, text = page("--seconds_per_step=2", "--bandwidth_mbps=0.064", plan=plan)
+    # 12 steps of 2 s, 10 ms and 8000 bytes at 8000 bytes per second.
+    assert "| modelled seconds |" in text and "| 36.1 |" in text
 
 
 def test_different_budgets_are_not_called_equal(page):
