@@ -8,6 +8,7 @@ import contextlib
 import functools
 import itertools
 import math
+import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -88,7 +89,8 @@ def traffic(
         state, of_steps = jax.lax.scan(take_step, state, length=steps)
         return of_steps, _merge_traffic(state, network) if merges else None
 
-    with jax.enable_x64(False):
+    # Warnings would be about training, and about a model that may not be the real one.
+    with jax.enable_x64(False), warnings.catch_warnings(action="ignore"):
         of_steps, of_merge = jax.device_get(jax.jit(run)())
     return [*_unstack(of_steps), *([of_merge] if merges else [])]
 

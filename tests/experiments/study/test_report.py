@@ -116,13 +116,12 @@ def test_what_is_folded(found):
     assert_mentions(found.headline(), "higher for ccl", "lower for both", "cannot tell for far")
     assert "up to one in twenty" in parts["Differences by method"]
     assert "| alpha 1 | far | 3, 1 diverged | 57.40 ± 41.06 |" in parts["All results"]
-    # 24 rounds of 0.11 s and 20 Mbit at 100 Mbit/s.
     cost = parts["Cost to reach the target accuracy"]
-    assert "| 80% | alpha 0.1 | plain | 3 of 3 | 24 | 24 | 2.5 | 2.84 |" in cost
-    assert "| 80% | alpha 1 | far | 2 of 3 | 24 | 24 | 2.5 | 2.84 |" in cost
+    assert "| 80% | alpha 0.1 | plain | 3 of 3 | 24 | 24 | 2.5 |" in cost
+    assert "| 80% | alpha 1 | far | 2 of 3 | 24 | 24 | 2.5 |" in cost
     assert "| the loss is \\<b>no\\</b> longer finite |" in parts["Runs that diverged"]
     curves = parts["Consensus accuracy during training"]
-    assert "](curves.png)" in curves and "10 GFLOP/s" in curves and "100 Mbit/s" in curves
+    assert "](curves.png)" in curves and "modelled" not in curves
     for fact in (
         "alpha: 0.1, 1.0",
         "device: a \\<chip>",
