@@ -6,6 +6,7 @@ Otherwise the run has no time.
 """
 
 import dataclasses
+import functools
 import itertools
 import math
 import os
@@ -97,14 +98,11 @@ class Timer:
       found: The runs. Their settings locate the files that the records name.
       assumptions: Each speed that is stated replaces that speed in all runs. If none is stated, the
         runs have only their recorded times.
-
-    Attributes:
-      has_speeds: Whether the assumptions or any of the runs have speeds.
     """
 
     def __init__(self, found: Sequence[tuple[Job, Record]], assumptions: Assumptions) -> None:
         self.assumptions = assumptions
-        self.has_speeds = bool(assumptions.stated()) or any(is_timed(x) for _, x in found)
+        self._records = [record for _, record in found]
         self._configs = {record["id"]: job.config for job, record in found}
         # A run that diverged has not recorded the size of its model.
         self._parameters = {
@@ -114,6 +112,11 @@ class Timer:
         }
         self._obstacles: dict[str, str] = {}
         self._shared_times: dict[tuple[Any, ...], list[float]] = {}
+
+    @functools.cached_property
+    def has_speeds(self) -> bool:
+        """Whether the assumptions or any of the runs have speeds."""
+        return bool(self.assumptions.stated()) or any(map(is_timed, self._records))
 
     def speeds(self, record: Record) -> Assumptions:
         """Returns the speeds at which a run is shown. Only one of the two for computation is set."""
