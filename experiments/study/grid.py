@@ -1,11 +1,9 @@
 """The results of a study as papers print them: a row per method and a column per grid point."""
 
-import dataclasses
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ccl_jax.runs.reporting.statistics import Spread
 from ccl_jax.runs.summary import describe_test_set
 from experiments.study import _time_captions, records, scores
 from experiments.study._quantities import Quantity
@@ -16,71 +14,48 @@ from experiments.study.search import Space
 _EDGE = "edge"
 
 
-class Entry(NamedTuple):
-    """The result of one method at one grid point.
-
-    Attributes:
-      spread: Number, mean and standard deviation of the runs that count.
-      diverged: The number of runs that diverged.
-    """
-
-    spread: Spread
-    diverged: int
-
-
-@dataclasses.dataclass(frozen=True)
-class Grid:
+class Grid(NamedTuple):
     """The table of one metric.
 
     Attributes:
       quantity: The metric.
       columns: The grid points, each with one label per axis.
       rows: The entries of each method, in the order of the columns.
-      seeds: The seeds of the runs.
       caption: States the metric, the test set and the seeds.
     """
 
     quantity: Quantity
     columns: list[Cell]
-    rows: dict[str, list[Entry]]
-    seeds: list[int]
+    rows: dict[str, list[str]]
     caption: str
 
-    def headings(self) -> list[str]:
-        """Returns the heading of each column. A study without axes has only one."""
-        return [", ".join(cell) or self.quantity.heading for cell in self.columns]
-
-    def text(self, entry: Entry) -> str:
-        """Returns `93.21 ± 0.45`, with the number of runs if it differs from the caption's."""
-        remarks = []
-        if 0 < entry.spread.n < len(self.seeds):
-            remarks.append(f"n = {entry.spread.n}")
-        if entry.diverged:
-            remarks.append(f"{entry.diverged} diverged")
-        text = self.quantity.show_spread(entry.spread)
-        return f"{text} ({', '.join(remarks)})" if remarks else text
-
     def table(self) -> Table:
-        """Returns the header and the rows as text."""
-        rows = [[method, *map(self.text, entries)] for method, entries in self.rows.items()]
-        return ["method", *self.headings()], rows
+        """Returns the header and the rows. A study without axes has only one column."""
+        headings = [", ".join(cell) or self.quantity.heading for cell in self.columns]
+        return ["method", *headings], [[method, *row] for method, row in self.rows.items()]
 
 
 def of(outcome: Outcome, metric: str) -> Grid:
     """Returns the table of a metric. It omits the methods and grid points that have no run yet."""
-    study = outcome.study
-    columns = outcome.cells
-    rows = {
-        method: [_entry(outcome, cell, method, metric) for cell in columns]
-        for method in study.methods
-        if any(outcome.runs(cell, method) for cell in columns)
-    }
     seeds = sorted({record["seed"] for record in outcome.records})
-    return Grid(study.quantity(metric), columns, rows, seeds, _caption(outcome, metric, seeds))
+    rows = {
+        method: [_entry(outcome, cell, method, metric, len(seeds)) for cell in outcome.cells]
+        for method in outcome.study.methods
+        if any(outcome.runs(cell, method) for cell in outcome.cells)
+    }
+    return Grid(
+        outcome.study.quantity(metric), outcome.cells, rows, _caption(outcome, metric, seeds)
+    )
 
 
-def _entry(outcome: Outcome, cell: Cell, method: str, metric: str) -> Entry:
-    return Entry(outcome.spread(cell, method, metric), outcome.diverged(cell, method))
+def _entry(outcome: Outcome, cell: Cell, method: str, metric: str, seeds: int) -> str:
+    """Returns `93.21 ± 0.45`, with the number of runs if it differs from the caption's."""
+    spread = outcome.spread(cell, method, metric)
+    remarks = [f"n = {spread.n}"] if 0 < spread.n < seeds else []
+    if diverged := outcome.diverged(cell, method):
+        remarks.append(f"{diverged} diverged")
+    text = outcome.study.quantity(metric).show_spread(spread)
+    return f"{text} ({', '.join(remarks)})" if remarks else text
 
 
 def differences(outcome: Outcome, metric: str) -> Table:

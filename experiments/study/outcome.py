@@ -390,31 +390,11 @@ def heading(name: str, unit: bool = True, of_share: str = "%") -> str:
     return quantity.with_unit(quantity.title, of_share) if unit else quantity.title
 
 
-def is_share(name: str) -> bool:
-    """Whether a metric is shown in percent."""
-    return _quantities.of(name).is_share
-
-
 def scale(name: str) -> float:
     """What a metric is multiplied by to be shown."""
     return _quantities.of(name).scale
 
 
-def verdict(found: Difference, name: str) -> str:
-    """What can be said of a difference in a metric: "cannot tell" where its interval is too wide."""
-    return _quantities.of(name).verdict(found)
-
-
 def show_spread(spread: Spread, name: str) -> str:
     """`93.21 ± 0.45`; a dash without any value."""
     return _quantities.of(name).show_spread(spread)
-
-
-def show_difference(found: Difference, name: str) -> str:
-    """`+1.20 [−0.31, +2.71]`; a dash without any pair."""
-    return _quantities.of(name).show_difference(found)
-
-
-def said(found: Difference, name: str) -> dict[str, str]:
-    """The columns of a difference."""
-    return _quantities.of(name).columns(found)

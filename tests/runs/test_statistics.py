@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from ccl_jax.runs.reporting import statistics
-from experiments.study import outcome
+from experiments.study import _quantities
 
 
 def test_mean_and_spread():
@@ -36,18 +36,17 @@ def test_paired_difference_by_hand():
 
 
 def test_two_seeds_or_a_wide_interval_cannot_tell():
+    accuracy, distance = map(_quantities.of, ("consensus_accuracy", "consensus_distance"))
     # Differences 0.2 and 0: mean 0.1, t(0.975, 1) = 12.7062, half width 1.27: 254 points in all.
     two = statistics.paired({0: 0.9, 1: 0.7}, {0: 0.7, 1: 0.7})
-    assert two.verdict == outcome.verdict(two, "consensus_accuracy") == "cannot tell"
+    assert two.verdict == accuracy.verdict(two) == "cannot tell"
     # Both seeds by the same 4.4 points: an interval without width, which means nothing.
     assert statistics.paired({0: 0.54, 1: 0.64}, {0: 0.5, 1: 0.6}).verdict == "cannot tell"
     wide, narrow = (statistics.Difference(3, 0.01, -0.05, high) for high in (0.06, 0.04))
-    assert outcome.verdict(wide, "consensus_accuracy") == "cannot tell"
-    assert outcome.verdict(narrow, "consensus_accuracy") == "no difference seen"
-    assert outcome.verdict(wide, "consensus_distance") == "no difference seen"
-    assert (
-        outcome.verdict(statistics.Difference(3, 0.2, 0.1, 0.3), "consensus_accuracy") == "higher"
-    )
+    assert accuracy.verdict(wide) == "cannot tell"
+    assert accuracy.verdict(narrow) == "no difference seen"
+    assert distance.verdict(wide) == "no difference seen"
+    assert accuracy.verdict(statistics.Difference(3, 0.2, 0.1, 0.3)) == "higher"
 
 
 @pytest.mark.parametrize(("effect", "seeds"), [(0.2, 199), (0.5, 34), (1.0, 10)])
