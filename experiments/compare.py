@@ -36,10 +36,11 @@ from ccl_jax._core.names import shortest_ends
 from ccl_jax._core.settings import OUTPUT
 from ccl_jax.runs import summary
 from ccl_jax.runs.config import OWN, Config
-from ccl_jax.runs.reporting import chance, curves
+from ccl_jax.runs.reporting import chance, curves, over_seeds, statistics
 from ccl_jax.runs.storage import saved_settings, site_task_file, task_file
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.runs.summary import Column
+from ccl_jax.training import jackknife
 from ccl_jax.training.metrics import ACCURACY, LOSS, Metric
 from experiments._support import commands
 from experiments._support.commands import FlagValues
@@ -61,40 +62,24 @@ _NOT_ALWAYS = (
     Column("own distribution", "local_accuracy_own_distribution"),
 )
 _ACCURACIES = (*summary.ACCURACIES[:3], *_NOT_ALWAYS, *summary.ACCURACIES[3:])
-_COSTS = (summary.DISAGREEMENT, summary.MEGABYTES, summary.SECONDS)
-_COSTS += (Column("seconds", "seconds_training", 1, ".1f", ""),)
-
-_TASK_RULE = (
-    "A diverged run of a task counts as the chance level or as the worst finished run of that task, "
-    "whichever is worse; costs omit it."
-)
+_TRAINING_TIME = Column("seconds", "seconds_training", 1, ".1f", "")
+_COSTS = (summary.DISAGREEMENT, summary.MEGABYTES, summary.SECONDS, _TRAINING_TIME)
 
 
 class Compared(NamedTuple):
     """A run as far as its directory tells; `status` is "done", "diverged", or how far it has come.
 
-    `metrics` is empty for a run of a task that has not stored them yet.
+    `summary` is its entry in the table of results. `metrics` is empty for a run of a task that has not
+    stored them yet.
     """
 
     name: str
     settings: dict[str, Any]
     rows: list[dict[str, Any]]
     status: str
+    summary: dict[str, Any]
     tested_on: str = "all test images"
-    classes: chance.Chance = None
     metrics: tuple[Metric, ...] = (ACCURACY, LOSS)
-    summary: dict[str, Any] | None = None
-
-    def last(self, metric: str) -> float | None:
-        """The last value of a metric; None where there is none.
-
-        All metrics of models are those of the last evaluation, and so of the same models.
-        """
-        known = "local_accuracy_mean" if "accuracy" in metric else metric
-        if self.settings.get("task") and any(metric in each.keys for each in self.metrics):
-            known = "local_loss_mean"
-        values = (row.get(metric) for row in reversed(self.rows) if row.get(known) is not None)
-        return next(values, None)
 
 
 def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
@@ -113,24 +98,17 @@ def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
         # seed-0 alone would not say of what.
         above = f"{whole.parent.name}/" if re.fullmatch(r"seed-\d+", name) else ""
         runs.append(_read(RunDirectory(path), above + name))
-    return [_with_worst_levels(run, runs) for run in runs]
-
-
-def _with_worst_levels(run: Compared, runs: Sequence[Compared]) -> Compared:
-    """A loss can end worse than chance, and a diverged run must not be ahead of a finished one."""
-    if run.status != "diverged" or not isinstance(run.classes, Mapping):
-        return run
-    finished = [
-        x for x in runs if x.status == "done" and x.settings["task"] == run.settings["task"]
+    return [
+        _with_levels(run, RunDirectory(path), runs) if run.status == "diverged" else run
+        for run, path in zip(runs, found.values(), strict=True)
     ]
-    levels = dict(run.classes)
-    for metric in run.metrics:
-        worst = min if metric.higher_is_better else max
-        for key in metric.keys:
-            values = [levels.get(key), *(other.last(key) for other in finished)]
-            if known := [value for value in values if value is not None]:
-                levels[key] = worst(known)
-    return run._replace(classes=levels)
+
+
+def _with_levels(run: Compared, directory: RunDirectory, runs: Sequence[Compared]) -> Compared:
+    """Gives a diverged run the values with which it counts next to the other runs of its task."""
+    task, dataset, reason = run.settings["task"], run.settings["dataset"], run.rows[-1]["diverged"]
+    finished = [x.summary for x in runs if x.status == "done" and x.settings["task"] == task]
+    return run._replace(summary=over_seeds.of_diverged(directory, dataset, reason, finished))
 
 
 def deciding_metric(runs: Sequence[Compared]) -> Metric:
@@ -179,18 +157,27 @@ def _read(directory: RunDirectory, name: str) -> Compared:
     except ValueError as error:
         raise ValueError(f"{directory.path} is damaged ({error}); omit it") from error
     status = f"{rows[-1]['epoch'] if rows else 0} of {settings['epochs']} epochs"
+    latest = _latest(rows, "local_loss_mean" if settings["task"] else "local_accuracy_mean")
+    latest[statistics.TEST_SIZE] = ended.get(statistics.TEST_SIZE)
+    # A run that trains for more epochs still has the summary of its earlier models.
     if ended.get("epochs") == settings["epochs"]:
         status = "done" if ended.get("complete", True) else "sites absent"
+        latest[jackknife.KEY] = ended.get(jackknife.KEY, {})
     if curves.has_diverged(rows):
         status = "diverged"
-    run = Compared(
-        name, settings, rows, status, tested_on, chance.read(directory, settings["dataset"])
-    )
-    run = run._replace(summary=ended)
+    run = Compared(name, settings, rows, status, latest, tested_on)
     if settings["task"] is None:
         return run
     stored = task_file.read(directory)
     return run._replace(metrics=stored.metrics if stored else ())
+
+
+def _latest(rows: Sequence[dict[str, Any]], evaluated: str) -> dict[str, Any]:
+    """Returns the last row with the key `evaluated`, updated with the costs of later epochs."""
+    latest = next((dict(row) for row in reversed(rows) if row.get(evaluated) is not None), {})
+    for row in rows:
+        latest |= {x.metric: row[x.metric] for x in _COSTS if row.get(x.metric) is not None}
+    return latest
 
 
 def _tested_on(directory: RunDirectory, settings: dict[str, Any]) -> str:
@@ -234,6 +221,7 @@ def _average(group: Sequence[Compared]) -> Compared:
         group[0].settings | {"seed": [run.settings["seed"] for run in group]},
         curves.average(_curves(group)),
         ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)),
+        summary={},
     )
 
 
@@ -246,20 +234,7 @@ def _counted(group: Sequence[Compared]) -> Sequence[Compared]:
 
 def _curves(group: Sequence[Compared]) -> list[list[dict[str, Any]]]:
     runs, metric = _counted(group), deciding_metric(group)
-    seeds = [run.rows for run in runs]
-    # The chance level of a task can depend on the seed.
-    return [
-        curves.continue_at_chance(seeds, run.classes, metric)[index]
-        for index, run in enumerate(runs)
-    ]
-
-
-def _values(group: Sequence[Compared], metric: str) -> dict[int, float]:
-    """Returns the final values of a metric by seed."""
-    runs = {run.settings["seed"]: run for run in _counted(group)}
-    diverged = {seed: run.classes for seed, run in runs.items() if run.status == "diverged"}
-    measured = {seed: run.last(metric) for seed, run in runs.items() if seed not in diverged}
-    return chance.values(metric, measured, diverged)
+    return over_seeds.continued([x.rows for x in runs], [x.summary for x in runs], metric)
 
 
 def differing(runs: Sequence[Compared]) -> list[str]:
@@ -274,23 +249,25 @@ def table(runs: Sequence[Compared]) -> str:
     metric, has_tasks = deciding_metric(runs), any(run.settings.get("task") for run in runs)
     groups = by_seed(runs)
     shown = averages(groups)
-    names = [run.name for run in shown]
+    methods = {
+        mean.name: {run.settings["seed"]: run.summary for run in _counted(group)}
+        for mean, group in zip(shown, groups, strict=True)
+    }
     parts = []
     for columns in (
         [[s, *(_text(run.settings.get(s)) for run in shown)] for s in differing(shown)],
-        _results(groups, _task_columns(runs, metric) if has_tasks else _ACCURACIES),
-        [*_results(groups, _COSTS), ["status", *(run.status for run in shown)]],
+        _results(methods, _task_columns(runs, metric) if has_tasks else _ACCURACIES),
+        [*_results(methods, _COSTS), ["status", *(run.status for run in shown)]],
     ):
-        head, *rows = zip(["run", *names], *columns, strict=True)
+        head, *rows = zip(["run", *methods], *columns, strict=True)
         parts += [summary.text_table(head, rows)] if columns else []
-    named = dict(zip(names, groups, strict=True))
-    means = {name: _values(group, f"local_{metric.name}_mean") for name, group in named.items()}
-    summaries = {name: [x.summary for x in group if x.summary] for name, group in named.items()}
+    means = {x: over_seeds.values(own, f"local_{metric.name}_mean") for x, own in methods.items()}
+    summaries = {x: [{**own[seed], "seed": seed} for seed in own] for x, own in methods.items()}
     parts += filter(None, [summary.differences_table(means, summaries, metric)])
     if len(groups) < len(runs):
         parts += ["±: standard deviation over seeds. Differences are paired by seed."]
     diverged = [run for run in runs if run.status == "diverged"]
-    parts += dict.fromkeys(_TASK_RULE if x.settings.get("task") else chance.RULE for x in diverged)
+    parts += dict.fromkeys(chance.rule(run.settings["task"]) for run in diverged)
     return "\n\n".join([*parts, _legend(runs, metric)])
 
 
@@ -304,20 +281,18 @@ def _task_columns(runs: Sequence[Compared], metric: Metric) -> list[Column]:
     return [Column(title, key, *shown) for title, key in keys.items()]
 
 
-def _examples(runs: Sequence[Compared]) -> str:
-    return "examples" if any(run.settings.get("task") for run in runs) else "images"
-
-
 def _legend(runs: Sequence[Compared], metric: Metric) -> str:
     """States the metric and whose examples it is measured on, for each run if they differ."""
+    has_tasks = any(run.settings.get("task") for run in runs)
     tested = f"is tested on {runs[0].tested_on}."
     is_shared = len({run.tested_on for run in runs}) == 1
     if is_shared:
         text = f"Each agent's model {tested}"
     else:
-        text = f"The runs use different test {_examples(runs)}. Each agent's model is tested on:"
+        examples = "examples" if has_tasks else "images"
+        text = f"The runs use different test {examples}. Each agent's model is tested on:"
         text += "".join(f"\n  {run.name}: {run.tested_on}" for run in runs)
-    if not any(run.settings.get("task") for run in runs):
+    if not has_tasks:
         return f"Accuracy: each agent's model {tested}" if is_shared else text
     direction = "higher" if metric.higher_is_better else "lower"
     return (
@@ -326,12 +301,13 @@ def _legend(runs: Sequence[Compared], metric: Metric) -> str:
     )
 
 
-def _results(groups: Sequence[Sequence[Compared]], columns: Sequence[Column]) -> list[list[str]]:
+def _results(methods: Mapping[str, over_seeds.Runs], columns: Sequence[Column]) -> list[list[str]]:
     """Columns of metrics, each led by its title."""
+    healthy = [run for runs in methods.values() for run in runs.values() if "diverged" not in run]
     found = []
     for column in columns:
-        values = [list(_values(group, column.metric).values()) for group in groups]
-        measured = any(run.last(column.metric) is not None for x in groups for run in _counted(x))
+        values = [list(over_seeds.values(x, column.metric).values()) for x in methods.values()]
+        measured = any(run.get(column.metric) is not None for run in healthy)
         if measured or column not in (*_NOT_ALWAYS, summary.SECONDS):
             found.append([column.title, *map(column.cell, values)])
     return found
@@ -421,7 +397,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             _keep_other_comparison(runs, output, (output, means, figure))
         write_csv(runs, output)
         print(table(runs))
-        if any(run.last(f"local_{name}_mean") is not None for run in runs):
+        if any(row.get(f"local_{name}_mean") is not None for run in runs for row in run.rows):
             with plots.attempt(figure):
                 print(f"{name} against {draw(runs, figure)}: {figure}")
         else:

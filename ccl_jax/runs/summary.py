@@ -10,8 +10,7 @@ import numpy as np
 
 from ccl_jax import tasks
 from ccl_jax.runs.config import OWN, Config
-from ccl_jax.runs.reporting import statistics
-from ccl_jax.training import jackknife
+from ccl_jax.runs.reporting import over_seeds, statistics
 from ccl_jax.training.metrics import ACCURACY, Metric, of_summary
 
 # Methods of which each is compared with each; of more of them, each with the first.
@@ -146,9 +145,7 @@ def differences_table(
     """
 
     def parts(method: str) -> statistics.Parts:
-        key = f"local_{metric.name}_mean"
-        known = (each for each in runs[method] if key in each.get(jackknife.KEY, ()))
-        return {each["seed"]: each[jackknife.KEY][key] for each in known}
+        return over_seeds.parts({x["seed"]: x for x in runs[method]}, f"local_{metric.name}_mean")
 
     summaries = [each for own in runs.values() for each in own]
     sizes = [each[statistics.TEST_SIZE] for each in summaries if each.get(statistics.TEST_SIZE)]

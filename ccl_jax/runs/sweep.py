@@ -26,7 +26,7 @@ from ccl_jax.runs.preparation import (
     new_workdir,
     request_devices,
 )
-from ccl_jax.runs.reporting import chance, console, curves, drawing, partial_results
+from ccl_jax.runs.reporting import chance, console, curves, drawing, over_seeds, partial_results
 from ccl_jax.runs.reporting.personal import describe as describe_personal
 from ccl_jax.runs.results import describe_partition
 from ccl_jax.runs.storage import permissions, signals
@@ -43,8 +43,6 @@ from ccl_jax.runs.summary import (
 )
 from ccl_jax.runs.trainer import Result
 from ccl_jax.training.divergence import Diverged
-from ccl_jax.training.metrics import of_summary
-from ccl_jax.training.progress import Row
 
 
 class Ended(NamedTuple):
@@ -298,10 +296,9 @@ def _drawing(configs: Iterable[Config]) -> contextlib.AbstractContextManager[Non
 def _show(config: Config, workdir: RunDirectory, ended: list[Ended]) -> None:
     """Prints the results of a comparison, and draws them."""
     if hosts.is_first() and (summaries := _summaries(ended)):
-        counted = [_counted(run, summaries) for run in ended]
         if config.seeds == 1:
             workdir.write_json("comparison.json", {each["label"]: each for each in summaries})
-        print(_tables(counted, has_seeds=config.seeds > 1))
+        print(_tables(ended, has_seeds=config.seeds > 1))
         if len(summaries) < len(ended):
             print(chance.rule(config.task))
         print(accuracy_legend(config))
@@ -314,43 +311,36 @@ def _show(config: Config, workdir: RunDirectory, ended: list[Ended]) -> None:
             print(f"data partition: {split}")
 
 
-def _counted(run: Ended, finished: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Returns the summary of a run, at chance level if it diverged."""
-    if not isinstance(run.result, Diverged):
-        return run.result
-    config = run.config
-    names: dict[str, Any] = {"label": config.label, "seed": config.seed, "dataset": config.dataset}
-    levels = chance.summary(chance.read(run.directory, config.dataset))
-    if config.task is not None:
-        names["metrics"] = [metric.to_json() for metric in config.metrics()]
-        levels = chance.at_most_worst(levels, finished, config.metrics())
-    return {**names, **levels, "diverged": str(run.result)}
-
-
-def _marked(summary: dict[str, Any]) -> dict[str, Any]:
-    """Marks the label of a diverged run."""
-    return (
-        summary | {"label": f"{summary['label']} (diverged)"} if "diverged" in summary else summary
-    )
-
-
 def _summaries(ended: Sequence[Ended]) -> list[dict[str, Any]]:
     """The summaries of the runs that have not diverged."""
     return [run.result for run in ended if not isinstance(run.result, Diverged)]
 
 
-def _tables(summaries: Sequence[dict[str, Any]], has_seeds: bool) -> str:
+def _entry(run: Ended, ended: Sequence[Ended]) -> dict[str, Any]:
+    """Returns the summary with which a run counts next to the others."""
+    config, result = run
+    if not isinstance(result, Diverged):
+        return result
+    names = {"label": config.label, "seed": config.seed, "dataset": config.dataset}
+    levels = over_seeds.of_diverged(run.directory, config.dataset, str(result), _summaries(ended))
+    return {**names, **levels, "metrics": [metric.to_json() for metric in config.metrics()]}
+
+
+def _tables(ended: Sequence[Ended], has_seeds: bool) -> str:
     """Returns tables of all runs, of means over seeds, and of differences between the methods."""
-    methods = {s["label"]: [x for x in summaries if x["label"] == s["label"]] for s in summaries}
-    metric = of_summary(summaries[0])[0]
+    metric, rows = ended[0].config.metrics()[0], []
+    methods: dict[str, dict[int, dict[str, Any]]] = {}
+    for entry in (_entry(run, ended) for run in ended):
+        methods.setdefault(entry["label"], {})[entry["seed"]] = entry
+        name = f"{entry['label']}, seed {entry['seed']}" if has_seeds else entry["label"]
+        rows.append(entry | {"label": f"{name} (diverged)" if "diverged" in entry else name})
     key = f"local_{metric.name}_mean"
-    by_seed = {name: {s["seed"]: s[key] for s in own} for name, own in methods.items()}
-    if has_seeds:
-        summaries = [s | {"label": f"{s['label']}, seed {s['seed']}"} for s in summaries]
+    means = {label: over_seeds.values(runs, key) for label, runs in methods.items()}
+    summaries = {label: list(runs.values()) for label, runs in methods.items()}
     tables = (
-        results_table([_marked(summary) for summary in summaries]),
-        seeds_table(list(methods.values())) if has_seeds else "",
-        differences_table(by_seed, methods, metric),
+        results_table(rows, metric),
+        seeds_table(list(summaries.values())) if has_seeds else "",
+        differences_table(means, summaries, metric),
     )
     return "\n\n".join(filter(None, tables))
 
@@ -372,11 +362,11 @@ def draw(workdir: RunDirectory, ended: Sequence[Ended], title: str = "") -> None
         return
     metric = config.metrics()[0]
     with plots.attempt(workdir.path / "figures" / f"{metric.name}.png"):
-        rows: dict[str, list[list[Row]]] = {}
-        for run in ended:
-            rows.setdefault(run.config.label, []).append(run.directory.read_metrics())
-        classes = chance.read(ended[0].directory, config.dataset)
-        rows = {name: curves.continue_at_chance(own, classes, metric) for name, own in rows.items()}
+        rows = {}
+        for label in dict.fromkeys(run.config.label for run in ended):
+            runs = [run for run in ended if run.config.label == label]
+            stored = [run.directory.read_metrics() for run in runs]
+            rows[label] = over_seeds.continued(stored, [_entry(run, ended) for run in runs], metric)
         file = workdir.figures / f"{metric.name}.png"  # Which makes the folder.
         plot = functools.partial(curves.draw, rows, title=title, metric=metric)
         drawing.draw(file, plot)
@@ -401,10 +391,11 @@ def tell_next(config: Config, workdir: RunDirectory, ended: Sequence[Ended] = ()
     """Prints where results are, and what can be done next: of several runs, with the best one."""
     hosts.tell(f"run directory: {workdir.path}")
     metric = config.metrics()[0]
+    key = f"local_{metric.name}_mean"
     scores = {
-        run.directory.path: metric.sign * run.result[f"local_{metric.name}_mean"]
+        run.directory.path: metric.sign * run.result[key]
         for run in ended
-        if not isinstance(run.result, Diverged)
+        if not isinstance(run.result, Diverged) and run.result[key] is not None
     }
     if not config.quiet:
         best = max(scores, key=scores.__getitem__, default=None)

@@ -95,10 +95,8 @@ def _groups(points: Sequence[Point]) -> list[list[Point]]:
 def _means_on_parts(groups: Sequence[Sequence[Runs]], metric: str) -> statistics.Parts:
     """Like `_means`, on each part of the test set. A diverged run counts the same on all of them."""
 
-    def of_run(record: Record) -> Sequence[float] | None:
-        if not scores.has_diverged(record):
-            return record.get(jackknife.KEY, {}).get(metric)
-        return [0.0] * jackknife.MANY_PARTS  # Only their variation matters.
+    def of_run(record: Record) -> Sequence[float] | np.ndarray | None:
+        return scores.parts({0: record}, metric).get(0)
 
     def mean(parts: Sequence[Any]) -> np.ndarray | None:
         return None if any(x is None for x in parts) else jackknife.aligned(parts).mean(axis=0)

@@ -9,7 +9,8 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.reporting import chance
+from ccl_jax.runs.reporting import chance, over_seeds, statistics
+from ccl_jax.training import jackknife
 from experiments.study import plan, records
 from experiments.study._quantities import BY_SPEED, Quantity
 from experiments.study.plan import Job, Study
@@ -86,13 +87,10 @@ def with_levels(study: Study, found: Sequence[tuple[Job, Record]]) -> list[tuple
         levels = chance.summary(_levels(record))
         if job.config.task is None and plan.has_slow_agents(job.config):
             levels |= dict.fromkeys(BY_SPEED, chance.accuracy(classes(record)))
-        finished = [x for other, x in found if other.cell == job.cell and not has_diverged(x)]
-        for quantity in quantities:
-            measured = [other["summary"].get(quantity.key) for other in finished]
-            known = [x for x in (chance_level(record, quantity), *measured) if x is not None]
-            if known:
-                levels[quantity.key] = min(known) if quantity.sign > 0 else max(known)
-        return record | {"chance": levels}
+        levels |= {x.key: y for x in quantities if (y := chance_level(record, x)) is not None}
+        finished = [x["summary"] for at, x in found if at.cell == job.cell and not has_diverged(x)]
+        signs = {x.key: x.sign for x in quantities}
+        return record | {"chance": over_seeds.at_most_worst(levels, finished, signs)}
 
     return [(job, completed(job, x) if has_diverged(x) else x) for job, x in found]
 
@@ -103,25 +101,26 @@ def _levels(record: Record) -> chance.Chance:
 
 def values(runs: Runs, name: str) -> dict[int, float]:
     """Returns a metric or a setting by seed."""
-    measured, diverged = {}, {}
-    for seed, record in runs.items():
-        if has_diverged(record) and name not in Config.__dataclass_fields__:
-            diverged[seed] = _levels(record)
-        else:
-            measured[seed] = records.value(record, name)
-    return chance.values(name, measured, diverged)
+    return over_seeds.values({seed: _entry(run, name) for seed, run in runs.items()}, name)
 
 
-def score(record: Record, metric: str) -> float:
-    """Returns the value with which a run counts, or 0 if the run has no such value."""
-    summary = chance.summary(_levels(record)) if has_diverged(record) else record["summary"]
-    return summary.get(metric) or 0.0
+def parts(runs: Runs, metric: str) -> statistics.Parts:
+    """Returns a metric on the parts of the test set, by seed."""
+    return over_seeds.parts({seed: _entry(run, metric) for seed, run in runs.items()}, metric)
+
+
+def _entry(record: Record, name: str) -> over_seeds.Summary:
+    """Returns the entry of a run in the table of one metric or setting."""
+    if has_diverged(record) and name not in Config.__dataclass_fields__:
+        return {**chance.summary(_levels(record)), "diverged": record.get("reason")}
+    return {name: records.value(record, name), jackknife.KEY: record.get(jackknife.KEY, {})}
 
 
 def merit(record: Record, quantity: Quantity) -> float:
     """Returns the number that tuning maximizes. It is lowest for a run without a final value."""
-    if not has_diverged(record) and record["summary"].get(quantity.key) is None:
-        return -math.inf
     if has_diverged(record) and not quantity.is_image_accuracy:
         return -math.inf
-    return quantity.sign * score(record, quantity.key)
+    if has_diverged(record):
+        return values({0: record}, quantity.key).get(0, 0.0)
+    value = record["summary"].get(quantity.key)
+    return -math.inf if value is None else quantity.sign * value

@@ -32,7 +32,7 @@ from experiments.study import (
 from experiments.study.outcome import Outcome, Table, as_table, lost
 from experiments.study.plan import Cell, Choices, Job, Settings, Study, label_of
 from experiments.study.records import Record
-from experiments.study.scores import merit, score  # noqa: F401 (released name of this module)
+from experiments.study.scores import merit
 from experiments.study.selection import select
 
 Known = Mapping[str, Record]

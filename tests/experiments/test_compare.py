@@ -183,6 +183,33 @@ def test_a_seed_that_still_trains_is_not_averaged_with_those_that_are_done(tmp_p
         assert [float(x["local_accuracy_mean"]) for x in csv.DictReader(file)] == [0.3, 0.6]
 
 
+def with_parts(path, seed, accuracy, **settings):
+    """Writes a finished run whose accuracy is the same on all parts of the test set."""
+    make(path, [row(2, accuracy)], seed=seed, **settings)
+    parts = {"on_test_parts": {"local_accuracy_mean": [accuracy] * 10}}
+    summary = {"epochs": 2, "seed": seed, "independent_test_examples": 10**6} | parts
+    RunDirectory(path).write_json("summary.json", summary)
+    return path
+
+
+def test_a_diverged_seed_keeps_the_interval_paired_by_example(tmp_path):
+    runs = [with_parts(tmp_path / f"a-{seed}", seed, 0.5) for seed in range(3)]
+    runs += [with_parts(tmp_path / f"b-{seed}", seed, 0.4, lr=2) for seed in range(2)]
+    runs += [make(tmp_path / "b-2", [row(1, None) | {"diverged": "too large"}], seed=2, lr=2)]
+    # The differences are -10, -10 and -40 points, and t(0.975, 2) is 4.3027.
+    expected = "b against a −20.00 [−63.03, +23.03] cannot tell 3"
+    assert expected in " ".join(compare.table(compare.read(runs)).split())
+
+
+def test_a_run_that_trains_further_has_no_interval_from_its_earlier_models(tmp_path):
+    runs = with_parts(tmp_path / "a", 0, 0.5), with_parts(tmp_path / "b", 0, 0.4, lr=2)
+    assert "two models only" in compare.table(compare.read(runs))
+    further = RunDirectory(runs[1])
+    further.write_json("config.json", further.read_json("config.json") | {"epochs": 4})
+    further.replace_metrics([row(2, 0.4), row(3, 0.6)])
+    assert "against" not in compare.table(compare.read(runs))
+
+
 def test_seeds_on_different_data_of_ones_own_are_different_runs(tmp_path):
     own = {"dataset": "folder", "model": "lenet5"}
     places = ["a/cats", "b/cats", "a/dogs"]
@@ -390,9 +417,7 @@ def test_a_diverged_run_is_not_drawn_as_improving(tmp_path, figures):
             rows.append({"epoch": 3, "step": 3, "diverged": "the loss is no longer finite"})
         settings = {"seed": 0, "local_steps": 1, "algorithm": name}
         levels = {"local_loss_mean": 2.0}
-        return compare.Compared(
-            name, settings, rows, status, classes=levels, metrics=(compare.LOSS,)
-        )
+        return compare.Compared(name, settings, rows, status, levels, metrics=(compare.LOSS,))
 
     runs = [run("good", [1.5, 1, 0.5], "done"), run("bad", [3, 50], "diverged")]
     compare.draw(runs, tmp_path / "x.png")

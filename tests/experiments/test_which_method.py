@@ -8,6 +8,7 @@ import pytest
 from experiments import cifar10, cli, which_method
 from experiments._support import tuned_presets
 from experiments.study import catalogue, command, records, tuning
+from experiments.study.scores import merit
 
 RESULTS = Path(__file__).parents[2] / "experiments/results"
 ON_DIGITS = (
@@ -71,7 +72,7 @@ def test_the_presets_have_the_best_learning_rates_on_validation_data():
     for method, cell in study.tuning_pairs():
         jobs = [study.tuning_job(method, cell, x, 100) for x in study.candidates(method, cell)]
         scores = {
-            job.config.lr: tuning.score(known[job.identity], "local_accuracy_mean")
+            job.config.lr: merit(known[job.identity], study.quantity("local_accuracy_mean"))
             for job in jobs
             if job.identity in known
         }

@@ -189,7 +189,7 @@ def test_the_figure_of_several_seeds_shows_all(tmp_path, monkeypatch, capsys):
             directory = RunDirectory(config.workdir)
             directory.create({})
             directory.replace_metrics(rows)
-            runs.append(sweep.Ended(config, {}))
+            runs.append(sweep.Ended(config, Diverged("x") if "diverged" in rows[-1] else {}))
     sweep.draw(RunDirectory(tmp_path), runs)
     assert f"accuracy against epochs: {tmp_path}/figures/accuracy.png" in capsys.readouterr().out
     last = drawn["a (1 diverged: chance)"][-1]
@@ -210,6 +210,18 @@ def test_the_tables_of_seeds_count_a_diverged_run_as_chance(tmp_path, capsys):
     out = " ".join(capsys.readouterr().out.split())
     assert "b, seed 1 (diverged) 25.00%" in out and "b 2, 1 diverged 50.00 ± 35.36%" in out
     assert "b against a −25.00" in out and "count as chance accuracy" in out
+
+
+def test_a_seed_with_an_undefined_metric_is_omitted(tmp_path, capsys):
+    config = ccl_jax.Config(seeds=3, figures=False, quiet=True, workdir=str(tmp_path))
+    ended = []
+    for name, values in {"a": (0.5, 0.5, 0.5), "b": (0.6, None, 0.8)}.items():
+        for seed, value in enumerate(values):
+            summary = {"label": name, "seed": seed, "local_accuracy_mean": value}
+            ended.append(sweep.Ended(config.replace(method_name=name, seed=seed), summary))
+    sweep._show(config, RunDirectory(tmp_path), ended)
+    sweep.finish(config, RunDirectory(tmp_path), ended)
+    assert "b against a +20.00" in " ".join(capsys.readouterr().out.split())
 
 
 def test_a_network_that_falls_to_one_answer_is_noticed():

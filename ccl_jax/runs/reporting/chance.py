@@ -5,18 +5,15 @@ Omitting the run would favour unstable methods. Other metrics, such as losses an
 level, so their summaries omit diverged runs.
 
 Every metric of a task has such a level: the one that it declares, or else the value of the untrained
-model. A loss can end far worse than that, so tables also apply `at_most_worst`.
+model. A loss can end far worse than that, so tables also apply `over_seeds.at_most_worst`.
 Functions that take the number of `classes` also accept these levels, as `read` returns them.
 """
 
 import contextlib
-import math
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from ccl_jax.runs.storage import task_file
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.training.metrics import Metric
 
 Chance = int | Mapping[str, float] | None
 """The number of classes of a run on images, or the level of each recorded key of a task."""
@@ -62,38 +59,6 @@ def summary(classes: Chance) -> dict[str, float]:
     if isinstance(classes, Mapping):
         return dict(classes)
     return dict.fromkeys(ACCURACIES, accuracy(classes))
-
-
-def at_most_worst(
-    levels: Mapping[str, float], finished: Sequence[Mapping[str, Any]], metrics: Sequence[Metric]
-) -> dict[str, float]:
-    """Returns the levels of a task's diverged run, none of which is better than a finished run."""
-    bounded = {}
-    for metric in metrics:
-        for key in levels.keys() & metric.keys:
-            measured = [
-                x for run in finished if (x := run.get(key)) is not None and not math.isnan(x)
-            ]
-            bounded[key] = (min if metric.higher_is_better else max)([levels[key], *measured])
-    return bounded
-
-
-def values(
-    metric: str, measured: Mapping[int, float | None], diverged: Mapping[int, Chance]
-) -> dict[int, float]:
-    """Returns the values that count in a summary of one method, by seed.
-
-    Args:
-      metric: The name of the metric.
-      measured: The metric of each seed that did not diverge, or None if it was not measured.
-      diverged: The number of classes for each seed that diverged.
-    """
-    counted = {seed: value for seed, value in measured.items() if value is not None}
-    # If the other runs do not report this accuracy, a mean would consist of the failures alone.
-    if counted or not measured:
-        levels = {seed: summary(classes) for seed, classes in diverged.items()}
-        counted |= {seed: level[metric] for seed, level in levels.items() if metric in level}
-    return dict(sorted(counted.items()))
 
 
 def infer_classes(dataset: str, counts: Sequence[Sequence[int]] | None) -> int | None:

@@ -24,13 +24,13 @@ OWN_DATA = {"settings": {"dataset": "folder"}}
 )
 def test_the_chance_level_of_old_records(stored, expected):
     record = {"status": "diverged", "settings": {}, "summary": {METRIC: 0.9}} | stored
-    assert scores.score(record, METRIC) == expected
+    assert scores.values({0: record}, METRIC) == {0: expected}
 
 
 def test_an_old_record_takes_its_classes_from_a_run_on_the_same_data():
     record = {"status": "diverged", "summary": {}} | OWN_DATA
     others = [record | {"settings": {}, "classes": 10}, record | {"classes": 4}]
-    assert scores.score(scores.with_classes(record, others), METRIC) == 0.25
+    assert scores.values({0: scores.with_classes(record, others)}, METRIC) == {0: 0.25}
 
 
 def test_only_measured_accuracies_have_a_chance_level(found):
