@@ -82,7 +82,7 @@ def tables(outcome: Outcome) -> str:
 
 
 def _floats(tabulars: Sequence[str], caption: str, label: str) -> list[str]:
-    """Stacks tabulars in `table` environments, of which each fits a page."""
+    """Stacks tabulars in floats, of which each fits a page and spans all its columns."""
     pages: list[list[str]] = []
     for tabular in tabulars:
         if not pages or "\n".join([*pages[-1], tabular]).count("\n") > _LINES_PER_PAGE:
@@ -93,13 +93,13 @@ def _floats(tabulars: Sequence[str], caption: str, label: str) -> list[str]:
         part = f" Part {number} of {len(pages)}." if len(pages) > 1 else ""
         suffix = f"-{number}" if number > 1 else ""
         lines = [
-            r"\begin{table}",
+            r"\begin{table*}",
             r"\centering\footnotesize\setlength{\tabcolsep}{4pt}",
             rf"\caption{{{escape(caption + part)}}}",
             rf"\label{{{label}{suffix}}}",
             r"\smallskip",
             "\n\\par\\medskip\n".join(page),
-            r"\end{table}",
+            r"\end{table*}",
         ]
         floats.append("\n".join(lines) + "\n")
     return floats

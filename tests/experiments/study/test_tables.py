@@ -73,6 +73,7 @@ def test_markdown_has_a_table_and_a_caption_for_each_metric(folder):
 
 def test_latex_escapes_labels_and_groups_the_columns_by_graph(folder):
     lines = (folder / "table.tex").read_text(encoding="utf-8").splitlines()
+    assert lines[0] == r"\begin{table*}"
     assert lines[2].startswith(r"\caption{R\&D: 100\% of my\_methods. Consensus accuracy (\%) on")
     assert r" & \multicolumn{2}{c}{ring\_16} & \multicolumn{1}{c}{ring \& 24} \\" in lines
     entries = r" & 81.01 $\pm$ 1.01 & 81.10 $\pm$ 1.10"
@@ -84,8 +85,11 @@ def test_latex_escapes_labels_and_groups_the_columns_by_graph(folder):
 
 
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="requires pdflatex")
-def test_latex_compiles_without_packages(folder):
-    document = r"\documentclass{article}\begin{document}\input{table}\end{document}"
+@pytest.mark.parametrize("columns", ["onecolumn", "twocolumn"])
+def test_latex_compiles_without_packages(folder, columns):
+    document = (
+        rf"\documentclass[{columns}]{{article}}\begin{{document}}\input{{table}}\end{{document}}"
+    )
     (folder / "main.tex").write_text(document)
     command = ["pdflatex", "-halt-on-error", "-interaction=nonstopmode", "main.tex"]
     result = subprocess.run(command, cwd=folder, capture_output=True, errors="replace", check=False)
