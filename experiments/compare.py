@@ -253,32 +253,21 @@ def table(runs: Sequence[Compared]) -> str:
         mean.name: {run.settings["seed"]: run.summary for run in _counted(group)}
         for mean, group in zip(shown, groups, strict=True)
     }
+    of_task = summary.metric_columns([run.summary for run in runs], metric)
     parts = []
     for columns in (
         [[s, *(_text(run.settings.get(s)) for run in shown)] for s in differing(shown)],
-        _results(methods, _task_columns(runs, metric) if has_tasks else _ACCURACIES),
+        _results(methods, of_task if has_tasks else _ACCURACIES),
         [*_results(methods, _COSTS), ["status", *(run.status for run in shown)]],
     ):
         head, *rows = zip(["run", *methods], *columns, strict=True)
         parts += [summary.text_table(head, rows)] if columns else []
-    means = {x: over_seeds.values(own, f"local_{metric.name}_mean") for x, own in methods.items()}
-    summaries = {x: [{**own[seed], "seed": seed} for seed in own] for x, own in methods.items()}
-    parts += filter(None, [summary.differences_table(means, summaries, metric)])
+    parts += filter(None, [summary.differences_table(methods, metric)])
     if len(groups) < len(runs):
         parts += ["±: standard deviation over seeds. Differences are paired by seed."]
     diverged = [run for run in runs if run.status == "diverged"]
     parts += dict.fromkeys(chance.rule(run.settings["task"]) for run in diverged)
     return "\n\n".join([*parts, _legend(runs, metric)])
-
-
-def _task_columns(runs: Sequence[Compared], metric: Metric) -> list[Column]:
-    """Returns the columns of a task's metric, with those on the clients' own data if there are any."""
-    keys = {x.title: x.metric.replace("accuracy", metric.name) for x in summary.ACCURACIES}
-    own = {f"own {kind}": f"own_{metric.name}_{kind}" for kind in ("mean", "worst", "pooled")}
-    if any(key in row for run in runs for row in run.rows for key in own.values()):
-        keys |= own
-    shown = (metric.scale, summary.number_format(metric), "%" if metric.unit == "%" else "")
-    return [Column(title, key, *shown) for title, key in keys.items()]
 
 
 def _legend(runs: Sequence[Compared], metric: Metric) -> str:
@@ -306,10 +295,9 @@ def _results(methods: Mapping[str, over_seeds.Runs], columns: Sequence[Column]) 
     healthy = [run for runs in methods.values() for run in runs.values() if "diverged" not in run]
     found = []
     for column in columns:
-        values = [list(over_seeds.values(x, column.metric).values()) for x in methods.values()]
         measured = any(run.get(column.metric) is not None for run in healthy)
         if measured or column not in (*_NOT_ALWAYS, summary.SECONDS):
-            found.append([column.title, *map(column.cell, values)])
+            found.append([column.title, *map(column.mean, methods.values())])
     return found
 
 

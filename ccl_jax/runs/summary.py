@@ -61,6 +61,10 @@ class Column(NamedTuple):
         found = found._replace(std=found.std or math.nan)
         return found.text(self.scale, self.form, self.unit)
 
+    def mean(self, runs: over_seeds.Runs) -> str:
+        """Like `cell`, for the values that count among the runs of a method."""
+        return self.cell(list(over_seeds.values(runs, self.metric).values()))
+
 
 ACCURACIES = (
     Column("local mean", "local_accuracy_mean"),
@@ -91,7 +95,7 @@ def has_one_model(summary: Mapping[str, Any], metric: Metric) -> bool:
     return summary.get("task") == tasks.TABULAR and len({summary.get(key) for key in keys}) == 1
 
 
-def _metric_columns(summaries: Sequence[Mapping[str, Any]], metric: Metric | None) -> list[Column]:
+def metric_columns(summaries: Sequence[Mapping[str, Any]], metric: Metric | None) -> list[Column]:
     """Returns the columns of a metric; by default, of the one that decides in these runs."""
     metric = metric or (of_summary(summaries[0])[0] if summaries else ACCURACY)
     keys = {x.title: x.metric.replace("accuracy", metric.name) for x in ACCURACIES}
@@ -112,7 +116,7 @@ def results_table(
     summaries: list[dict[str, Any]], metric: Metric | None = None, omitted: Collection[str] = ()
 ) -> str:
     """A table of summaries for a terminal; accuracies in percent, traffic in megabytes an agent."""
-    columns = (*_metric_columns(summaries, metric), DISAGREEMENT, *_cost_columns(summaries))
+    columns = (*metric_columns(summaries, metric), DISAGREEMENT, *_cost_columns(summaries))
     columns = tuple(column for column in columns if column.title not in omitted)
     rows = [[s["label"], *(c.cell([s.get(c.metric)]) for c in columns)] for s in summaries]
     return text_table(["method", *(column.title for column in columns)], rows)
@@ -121,46 +125,27 @@ def results_table(
 def seeds_table(methods: Sequence[Sequence[Mapping[str, Any]]]) -> str:
     """A table of means and standard deviations over seeds, of which each method has its summaries."""
     summaries = [each for own in methods for each in own]
-    columns = (*_metric_columns(summaries, None), *_cost_columns(summaries))
+    columns = (*metric_columns(summaries, None), *_cost_columns(summaries))
     rows = []
     for runs in methods:
         diverged = sum("diverged" in run for run in runs)
         seeds = f"{len(runs)}, {diverged} diverged" if diverged else str(len(runs))
-        cells = [column.cell([run.get(column.metric) for run in runs]) for column in columns]
+        cells = [column.mean(dict(enumerate(runs))) for column in columns]
         rows.append([runs[0]["label"], seeds, *cells])
     return text_table(["mean ± standard deviation", "seeds", *(c.title for c in columns)], rows)
 
 
-def differences_table(
-    methods: Mapping[str, Mapping[int, float]],
-    runs: Mapping[str, Sequence[Mapping[str, Any]]],
-    metric: Metric = ACCURACY,
-) -> str:
-    """A table of differences between methods, with its legend; "" if none has an interval.
-
-    Args:
-      methods: For each, the mean of the metric over the agents' own models, by seed.
-      runs: For each, the summaries of its finished runs, which tell the error of the test set.
-      metric: The metric.
-    """
-
-    def parts(method: str) -> statistics.Parts:
-        return over_seeds.parts({x["seed"]: x for x in runs[method]}, f"local_{metric.name}_mean")
-
-    summaries = [each for own in runs.values() for each in own]
-    sizes = [each[statistics.TEST_SIZE] for each in summaries if each.get(statistics.TEST_SIZE)]
-    accuracies = (each.get("consensus_accuracy") for each in summaries)
-    examples = min(sizes) if sizes else statistics.infer_test_size(accuracies)
+def differences_table(methods: Mapping[str, over_seeds.Runs], metric: Metric) -> str:
+    """A table of differences between methods, with its legend; "" if none has an interval."""
     pairs = list(itertools.combinations(methods, 2))
     if len(methods) > _MOST_PAIRED:
         pairs = pairs[: len(methods) - 1]  # Those of the first.
 
     def difference(method: str, reference: str) -> statistics.Difference:
-        sides: list[Any] = [methods[method], methods[reference], parts(method), parts(reference)]
-        if len(sides[0]) == len(sides[1]) == 1:  # Two models can be compared whatever their seeds.
-            sides = [dict(enumerate(side.values())) for side in sides]
-        size = examples if metric.unit == "%" else None
-        return statistics.paired_on_test_set(sides[0], sides[1], size, (sides[2], sides[3]))
+        runs, others = methods[method], methods[reference]
+        if len(runs) == len(others) == 1:  # Two models can be compared whatever their seeds.
+            others = dict(zip(runs, others.values(), strict=True))
+        return over_seeds.difference(runs, others, metric)
 
     found = {f"{method} against {other}": difference(method, other) for other, method in pairs}
     if all(each.n < 2 and math.isnan(each.low) for each in found.values()):

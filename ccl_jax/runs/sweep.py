@@ -334,13 +334,10 @@ def _tables(ended: Sequence[Ended], has_seeds: bool) -> str:
         methods.setdefault(entry["label"], {})[entry["seed"]] = entry
         name = f"{entry['label']}, seed {entry['seed']}" if has_seeds else entry["label"]
         rows.append(entry | {"label": f"{name} (diverged)" if "diverged" in entry else name})
-    key = f"local_{metric.name}_mean"
-    means = {label: over_seeds.values(runs, key) for label, runs in methods.items()}
-    summaries = {label: list(runs.values()) for label, runs in methods.items()}
     tables = (
         results_table(rows, metric),
-        seeds_table(list(summaries.values())) if has_seeds else "",
-        differences_table(means, summaries, metric),
+        seeds_table([list(runs.values()) for runs in methods.values()]) if has_seeds else "",
+        differences_table(methods, metric),
     )
     return "\n\n".join(filter(None, tables))
 

@@ -5,7 +5,8 @@ independent. The unit of the analysis is therefore the seed: its effect is the m
 and the confidence interval comes from the variation between seeds and between parts of the test set.
 """
 
-from collections.abc import Sequence
+import itertools
+from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -16,7 +17,6 @@ from ccl_jax.runs.reporting import statistics
 from ccl_jax.training import jackknife
 from experiments.study import _quantities, sample_sizes, scores
 from experiments.study._quantities import Quantity
-from experiments.study.records import Record
 from experiments.study.scores import Runs
 
 Point = tuple[Runs, Runs]
@@ -52,8 +52,8 @@ def mean_effect(points: Sequence[Point], metric: str | Quantity) -> Effect:
     means, parts, diverged = [], [], []
     for side in (0, 1):
         of_side = [[point[side] for point in group] for group in groups]
-        means.append(_means(of_side, quantity.key))
-        parts.append(_means_on_parts(of_side, quantity.key))
+        means.append(_means(of_side, lambda runs: scores.values(runs, quantity.key), fmean))
+        parts.append(_means(of_side, lambda runs: scores.parts(runs, quantity.key), _mean_by_part))
         runs = (points[index][side][seed] for index in included for seed in seeds)
         diverged.append(scores.count_diverged(runs))
     if not quantity.uses_test_set or all(_ids(one) == _ids(other) for one, other in points):
@@ -92,34 +92,25 @@ def _groups(points: Sequence[Point]) -> list[list[Point]]:
     return [[points[index] for index in sorted(group)] for group in nx.connected_components(graph)]
 
 
-def _means_on_parts(groups: Sequence[Sequence[Runs]], metric: str) -> statistics.Parts:
-    """Like `_means`, on each part of the test set. A diverged run counts the same on all of them."""
-
-    def of_run(record: Record) -> Sequence[float] | np.ndarray | None:
-        return scores.parts({0: record}, metric).get(0)
-
-    def mean(parts: Sequence[Any]) -> np.ndarray | None:
-        return None if any(x is None for x in parts) else jackknife.aligned(parts).mean(axis=0)
-
-    def of_group(group: Sequence[Runs], seed: int) -> np.ndarray | None:
-        return mean(list({runs[seed]["id"]: of_run(runs[seed]) for runs in group}.values()))
-
-    means = {seed: mean([of_group(x, seed) for x in groups]) for seed in _means(groups, metric)}
-    return {seed: parts for seed, parts in means.items() if parts is not None}
-
-
-def _means(groups: Sequence[Sequence[Runs]], metric: str) -> dict[int, float]:
+def _means(
+    groups: Sequence[Sequence[Runs]],
+    by_seed: Callable[[Runs], Mapping[int, Any]],
+    mean: Callable[[list[Any]], Any],
+) -> dict[int, Any]:
     """Returns the mean over groups for each seed that has a value at every grid point."""
-    by_id: dict[str, float] = {}
+    by_id: dict[str, Any] = {}
     seeds = []
-    for group in groups:
-        for runs in group:
-            values = scores.values(runs, metric)
-            by_id |= {runs[seed]["id"]: value for seed, value in values.items()}
-            seeds.append(set(values))
+    for runs in itertools.chain.from_iterable(groups):
+        values = by_seed(runs)
+        by_id |= {runs[seed]["id"]: value for seed, value in values.items()}
+        seeds.append(set(values))
 
-    def group_mean(group: Sequence[Runs], seed: int) -> float:
-        return fmean(by_id[run] for run in {runs[seed]["id"] for runs in group})
+    def group_mean(group: Sequence[Runs], seed: int) -> Any:
+        return mean([by_id[run] for run in dict.fromkeys(runs[seed]["id"] for runs in group)])
 
     common = sorted(set.intersection(*seeds)) if seeds else []
-    return {seed: fmean(group_mean(group, seed) for group in groups) for seed in common}
+    return {seed: mean([group_mean(group, seed) for group in groups]) for seed in common}
+
+
+def _mean_by_part(parts: Sequence[Sequence[float]]) -> np.ndarray:
+    return jackknife.aligned(parts).mean(axis=0)

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from ccl_jax.runs.reporting import over_seeds
-from ccl_jax.training.metrics import LOSS
+from ccl_jax.training.metrics import ACCURACY, LOSS
 
 DIVERGED = {"diverged": "too large", "error": 9.0}
 
@@ -48,3 +48,15 @@ def test_each_diverged_seed_continues_at_its_own_level():
     rows = [[{"epoch": 1, key: 1.0}, {"epoch": 2, key: 0.5}], [last], [last]]
     continued = over_seeds.continued(rows, [{key: 0.5}, {key: 2.0}, {key: 3.0}], LOSS)
     assert [[row[key] for row in seed] for seed in continued] == [[1, 0.5], [2, 2], [3, 3]]
+
+
+def test_the_chance_level_does_not_enlarge_an_inferred_test_set():
+    def runs(*accuracies):
+        keys = ("local_accuracy_mean", "consensus_accuracy")
+        return {seed: dict.fromkeys(keys, value) for seed, value in enumerate(accuracies)}
+
+    method, reference = runs(5 / 7, 6 / 7, 0.1), runs(4 / 7, 4 / 7, 5 / 7)
+    method[2]["diverged"] = "too large"
+    found = over_seeds.difference(method, reference, ACCURACY)
+    method[0]["independent_test_examples"] = 7
+    assert found.basis == "bound" and found == over_seeds.difference(method, reference, ACCURACY)

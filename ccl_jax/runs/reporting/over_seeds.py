@@ -40,6 +40,23 @@ def parts(runs: Runs, key: str) -> statistics.Parts:
     return {seed: each for seed, each in by_seed.items() if each is not None}
 
 
+def difference(runs: Runs, reference: Runs, metric: Metric) -> statistics.Difference:
+    """Returns the paired difference of two methods in the mean over the agents' own models."""
+    key = f"local_{metric.name}_mean"
+    examples = _test_size([*runs.values(), *reference.values()]) if metric.unit == "%" else None
+    on_parts = parts(runs, key), parts(reference, key)
+    return statistics.paired_on_test_set(
+        values(runs, key), values(reference, key), examples, on_parts
+    )
+
+
+def _test_size(runs: Sequence[Summary]) -> int | None:
+    if sizes := [run[statistics.TEST_SIZE] for run in runs if run.get(statistics.TEST_SIZE)]:
+        return min(sizes)
+    measured = (run.get("consensus_accuracy") for run in runs if "diverged" not in run)
+    return statistics.infer_test_size(measured)
+
+
 def at_most_worst(
     levels: Mapping[str, float], finished: Sequence[Summary], signs: Mapping[str, int]
 ) -> dict[str, float]:
