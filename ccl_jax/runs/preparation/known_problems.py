@@ -59,7 +59,8 @@ def _of_server_model(run: Run, state: TrainState) -> Iterator[str]:
     if local_steps > 1 and "mixed_features" in run.objective.needs:
         yield (
             f"With these options of {run.config.algorithm}, a feature loss that compares with the mixed "
-            "model, such as MOON, has no effect. Remove the loss, or the weighting and sampling."
+            "model, such as MOON, has no effect. Remove the loss, or the hyperparameters weighting, "
+            "clients_per_round, client_fraction and proximal."
         )
 
 
