@@ -9,7 +9,7 @@ import pytest
 from ccl_jax import models
 from ccl_jax._core import jaxprs
 from ccl_jax.privacy import _factors
-from ccl_jax.training import as_functional, gradient
+from ccl_jax.training import as_functional, microbatches
 
 X, W = jnp.ones((3, 4)), jnp.ones((4, 4))
 ARRAY_BYTES = 3 * 4 * 4
@@ -47,8 +47,8 @@ def test_a_jitted_model_keeps_its_microbatches():
     images = jax.ShapeDtypeStruct((256, 32, 32, 3), jnp.float32)
     model = as_functional(module)
     jitted = dataclasses.replace(model, evaluate=jax.jit(model.evaluate))
-    assert gradient._microbatches(model, params, images) == 32
-    assert gradient._microbatches(jitted, params, images) == 32
+    assert microbatches._count_for_size(model, params, images) == 32
+    assert microbatches._count_for_size(jitted, params, images) == 32
 
 
 def test_the_estimate_for_private_gradients_includes_jitted_layers():

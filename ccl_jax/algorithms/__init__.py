@@ -1,7 +1,7 @@
 """Decentralized algorithms, with one published method or family per module.
 
-`create` builds a method by name, and `register` adds one. `base` has the registry and shared parts,
-`phases` the interface `Algorithm`, and `capabilities` the checks of graphs and networks. `_built_in`
+`create` builds a method by name, and `register` adds one. `algorithm` has the interface `Algorithm`,
+`base` the registry and shared parts, and `capabilities` the checks of graphs and networks. `_built_in`
 lists the methods, which are imported when a program needs another one than the paper's.
 """
 

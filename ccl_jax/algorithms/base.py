@@ -1,28 +1,13 @@
-"""The algorithm contract, and the registry that gives every method a name.
+"""The registry that gives every method a name, and the parts that many methods share.
 
-An algorithm is a record of pure functions, built by a function that closes over hyper-parameters
-(as an optax transform is). The functions act on whole stacks: every leaf of `params` leads with the
-agents axis. One step calls them in the order of `advance`:
-
-    eval_params, state, models = algorithm.communicate(params, state, talk, lr)
-    grads = ...                                   # of each agent's loss, at eval_params
-    params, state = algorithm.update(grads, eval_params, state, talk, lr)
-
-`params` is what agents send to each other. For most methods it is the model after the local step, to
-be mixed when the next step begins; "adapt, then combine" is the same recursion seen half a step
-earlier. So the first exchange of a run is of equal models, and a method published as "mix in step t
-with W_t" mixes that result here at the start of step t + 1. Evaluation sees `params`, the models before
-they are mixed.
-
-Every leaf of the state is a scalar or leads with the agents axis. All talking goes through `talk`, the
-`ccl_jax.network.Round` of the step, which counts the bytes.
+A method imports only this module, which also exports the names of `ccl_jax.algorithms.algorithm`.
 """
 
 import dataclasses
 import inspect
 import itertools
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -31,15 +16,20 @@ import optax
 from ccl_jax import trees
 from ccl_jax._core import messages, signatures
 from ccl_jax._core.names import check_free, look_up_own
-from ccl_jax.algorithms import _exact, contracts, graph_checks, phases
-from ccl_jax.algorithms.phases import Algorithm
+from ccl_jax.algorithms import _exact, contracts, graph_checks
+from ccl_jax.algorithms.algorithm import (  # noqa: F401 (public names of this module)
+    Algorithm,
+    GossipRate,
+    gossip,
+    heavy_ball,
+    no_rate,
+    rate_at,
+    safe_previous,
+)
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.network import Message, Round
 
 PyTree = Any
-
-# gamma in (0, 1]: a number, or by step.
-GossipRate: TypeAlias = optax.ScalarOrSchedule
 
 
 class Advance(NamedTuple):
@@ -93,17 +83,16 @@ def advance(
       [1. 2. 3. 4.]
     """
     before = params, state
-    eval_params, state, models, _ = phases.communicate(algorithm, params, state, talk, lr)
+    result = algorithm.communicate(params, state, talk, lr)
+    eval_params, state, models = contracts.of_communicate(result, params, talk)
     grads, aux = gradient(eval_params, models)
     talk.record_computation()
     if algorithm.combine is not None:
-        grads, state = phases.combine(
-            algorithm, grads, cross_gradient(models), state, talk, talk.losses
-        )
-    # A caller that knows the losses or the statistics has set them on its round.
-    known: dict[str, Any] = {"losses": talk.losses, "statistics": talk.statistics}
-    update = phases.update(algorithm, grads, eval_params, state, talk, lr, **known, like=before)
-    return Advance(update.params, update.state, grads, aux)
+        result = algorithm.combine(grads, cross_gradient(models), state, talk)
+        grads, state = contracts.of_combine(result)
+    result = algorithm.update(grads, eval_params, state, talk, lr)
+    params, state = contracts.of_update(result, before)
+    return Advance(params, state, grads, aux)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -431,21 +420,6 @@ def choice(name: str, value: str, allowed: tuple[str, ...]) -> str:
     return value
 
 
-def rate_at(gossip_rate: GossipRate, talk: Round) -> jax.Array | float:
-    """gamma in the step of a round; 1 where averages are exact, so that agents come to be alike."""
-    gamma = gossip_rate(talk.step) if callable(gossip_rate) else gossip_rate
-    return gamma if talk.exact is None else jnp.where(talk.exact, 1.0, gamma)
-
-
-def gossip(talk: Round, message: Message, gossip_rate: GossipRate) -> tuple[PyTree, PyTree]:
-    """x + r with r = gamma * (W - I) x.
-
-    Returns:
-      The mixed values and the displacement r.
-    """
-    return talk.approach(message, rate_at(gossip_rate, talk))
-
-
 def each_agent(transform: optax.GradientTransformation) -> optax.GradientTransformation:
     """An optax transform that treats each agent of a stack on its own."""
     return optax.GradientTransformation(jax.vmap(transform.init), jax.vmap(transform.update))
@@ -485,31 +459,3 @@ def sgd_of_one_agent(
     steps = [optax.add_decayed_weights(weight_decay)] if weight_decay else []
     steps += [optax.trace(momentum, nesterov)] if momentum else []
     return optax.chain(*steps) if steps else optax.identity()
-
-
-def heavy_ball(
-    momentum: float, nesterov: bool, weight_decay: float
-) -> Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]]:
-    """The same step for methods that keep m themselves: `(g, x, m) -> (d, m)`."""
-
-    def step(grads: PyTree, params: PyTree, m: PyTree) -> tuple[PyTree, PyTree]:
-        u = trees.axpy(weight_decay, params, grads)
-        m = trees.axpy(momentum, m, u)
-        return trees.axpy(momentum, m, u) if nesterov else m, m
-
-    return step
-
-
-def no_rate(params: PyTree) -> jax.Array:
-    """The learning rate of the step before the first one: 0."""
-    return jnp.zeros((), trees.sum_type(params))
-
-
-def safe_previous(lr_previous: jax.Array, lr: jax.Array) -> jax.Array:
-    """The learning rate to divide by: the previous step's, or this one's before there was any.
-
-    Both are 0 where a warm-up starts. It is then infinite: what has moved is roundoff, and is not to
-    become a gradient. The floor of 1e-8 is that of the RelaySGD code.
-    """
-    rate = jnp.where(lr_previous > 0, lr_previous, lr)
-    return jnp.where(rate > 0, jnp.maximum(rate, 1e-8), jnp.inf)

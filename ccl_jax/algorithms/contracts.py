@@ -11,7 +11,7 @@ import optax
 
 from ccl_jax import trees
 from ccl_jax._core import ranges, signatures
-from ccl_jax.network import Message
+from ccl_jax.network import Message, Round
 
 PyTree = Any
 
@@ -36,6 +36,29 @@ def check_functions(method: str, algorithm: Any) -> None:
             signatures.check_callable(f"{field} of {method}", function, *arguments)
 
 
+def of_communicate(
+    result: Any, params: PyTree, comm: Round
+) -> tuple[PyTree, PyTree, Message | None]:
+    """Checks and returns the `(eval_params, state, models)` that `communicate` has returned."""
+    eval_params, state, models = parts("communicate", result, "(eval_params, state, models)")
+    _check_exchange(eval_params, models, params)
+    if models is None:  # The algorithm may have sent the models without returning the message.
+        models = comm.sent(params)
+    return eval_params, state, models
+
+
+def of_combine(result: Any) -> tuple[PyTree, PyTree]:
+    """Checks and returns the `(grads, state)` that `combine` has returned."""
+    return parts("combine", result, "(grads, state)")
+
+
+def of_update(result: Any, before: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
+    """Checks and returns the `(params, state)` of `update`, which must have the form of `before`."""
+    params, state = parts("update", result, "(params, state)")
+    _check_step((params, state), before)
+    return params, state
+
+
 def parts(function: str, found: Any, form: str) -> Any:
     """What a method's function has returned, if it is of so many parts.
 
@@ -54,7 +77,7 @@ def parts(function: str, found: Any, form: str) -> Any:
     return found
 
 
-def check_exchange(eval_params: PyTree, models: Any, params: PyTree) -> None:
+def _check_exchange(eval_params: PyTree, models: Any, params: PyTree) -> None:
     """Makes sure that gradients can be taken where `communicate` says, and of what it says was sent.
 
     Raises:
@@ -97,7 +120,7 @@ def check_start(state: PyTree, agents: int) -> None:
             )
 
 
-def check_step(now: tuple[PyTree, PyTree], before: tuple[PyTree, PyTree]) -> None:
+def _check_step(now: tuple[PyTree, PyTree], before: tuple[PyTree, PyTree]) -> None:
     """Makes sure that a step leaves what the next one can begin with.
 
     Args:

@@ -71,7 +71,7 @@ class RoundState:
         self._measuring = False
         sizes, self.example_weights, self.matrix_axes = inputs
         self.batch_sizes = jnp.ones_like(self.ids) if sizes is None else sizes
-        # The signature of an algorithm has no place for these. Only `algorithms.phases` passes them.
+        # The signature of an algorithm has no place for these. The training step sets and reads them.
         self.losses: jax.Array | None = None
         self.statistics: dict[int, jax.Array] = {}
         self.used_gradients: jax.Array | None = None

@@ -5,6 +5,7 @@ exchange, local_gradients, local_update       its parts, in order
 state, initial_state, step_metrics            its state and its metrics
 objective, gradient                           the loss of one agent, and its gradient
 custom_loss, example_weights                  a user's `loss_fn`, and weighted examples
+microbatches, allocator                       the speed and the memory of a step
 private_step, batch_statistics, sam           variants of the gradient and the model state
 loop, programs, progress, schedules           epochs of compiled steps, and learning rates
 procedure                                     builds a step from a method, a graph and losses

@@ -9,14 +9,14 @@ import jax.numpy as jnp
 
 from ccl_jax import trees
 from ccl_jax._core.batch import Batch
-from ccl_jax.algorithms import Algorithm, ExactUpdate, phases, trace_matrix_axes
+from ccl_jax.algorithms import Algorithm, ExactUpdate, contracts, trace_matrix_axes
 from ccl_jax.losses import needs
 from ccl_jax.network import Message, Network, Round
 from ccl_jax.network.round import StepInputs
 from ccl_jax.privacy.centring import CENTRE
 from ccl_jax.training import custom_loss, example_weights
 from ccl_jax.training._model import FunctionalModel
-from ccl_jax.training.gradient import microbatched_forward
+from ccl_jax.training.microbatches import microbatched_forward
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.state import TrainState
 
@@ -60,9 +60,8 @@ def communicate(
     algorithm: Algorithm, state: TrainState, comm: Round, lr: jax.Array, with_statistics: bool
 ) -> Sent:
     """Runs the algorithm's exchange, and if `with_statistics` also mixes the batch statistics."""
-    mixed, algorithm_state, models, sampled = phases.communicate(
-        algorithm, state.params, state.algorithm, comm, lr
-    )
+    result = algorithm.communicate(state.params, state.algorithm, comm, lr)
+    mixed, algorithm_state, models = contracts.of_communicate(result, state.params, comm)
     model_state, statistics = state.model_state, None
     has_statistics = bool(jax.tree.leaves(model_state))
     if with_statistics and has_statistics:
@@ -78,7 +77,7 @@ def communicate(
 
     # In push-sum, the models that are sent differ from the parameters.
     unmixed = (state.params if models is None else models.own), state.model_state
-    return Sent(mixed, model_state, algorithm_state, sampled, unmixed, as_received)
+    return Sent(mixed, model_state, algorithm_state, comm.used_gradients, unmixed, as_received)
 
 
 def cross_features(

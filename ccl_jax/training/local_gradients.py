@@ -9,7 +9,7 @@ import jax
 from ccl_jax import lowering, trees
 from ccl_jax._core import randomness
 from ccl_jax._core.batch import Batch
-from ccl_jax.algorithms import Algorithm, phases
+from ccl_jax.algorithms import Algorithm, contracts
 from ccl_jax.models.kernels import with_fast_gradients
 from ccl_jax.network import Network, Round
 from ccl_jax.training import (
@@ -84,9 +84,9 @@ def make_gradients(
         algorithm_state, losses = sent.algorithm, None if is_private else forward.cross_entropy
         if algorithm.combine is not None:  # NGC and CGA also use the neighbours' models.
             cross_grads = comm.cross(cross_gradient, sent.as_received(comm), (batch, shift, keys))
-            grads, algorithm_state = phases.combine(
-                algorithm, grads, cross_grads, algorithm_state, comm, losses
-            )
+            comm.losses = losses
+            result = algorithm.combine(grads, cross_grads, algorithm_state, comm)
+            grads, algorithm_state = contracts.of_combine(result)
 
         # The results of an empty or unsampled batch must not enter the algorithm's averages.
         samples = example_weights.batch_sizes(batch.mask)

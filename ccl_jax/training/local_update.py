@@ -1,31 +1,44 @@
 """Step 5 of a training step: the algorithm's update, and the state for the next step."""
 
+from typing import Any, NamedTuple
+
 import jax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import Algorithm, phases
+from ccl_jax.algorithms import Algorithm, contracts
 from ccl_jax.network import Network, Round
 from ccl_jax.training import batch_statistics
 from ccl_jax.training.exchange import Sent, Targets
 from ccl_jax.training.local_gradients import Local
 from ccl_jax.training.state import TrainState
 
+PyTree = Any
+
+
+class Update(NamedTuple):
+    """The result of `update`.
+
+    Attributes:
+      params: The new parameters.
+      state: The algorithm's new state.
+      statistics: The running statistics, which the algorithm may have averaged.
+      used: `[agents]` bool, the agents whose gradients the algorithm has used; None if it uses all.
+    """
+
+    params: PyTree
+    state: PyTree
+    statistics: dict[int, jax.Array]
+    used: jax.Array | None
+
 
 def update(
     algorithm: Algorithm, state: TrainState, sent: Sent, local: Local, comm: Round, lr: jax.Array
-) -> phases.Update:
+) -> Update:
     """Applies the gradients. An algorithm with exact averages also averages the batch statistics."""
-    return phases.update(
-        algorithm,
-        local.grads,
-        sent.params,
-        local.algorithm,
-        comm,
-        lr,
-        losses=local.disclosed_losses,
-        statistics=local.statistics,
-        like=(state.params, state.algorithm),
-    )
+    comm.losses, comm.statistics = local.disclosed_losses, dict(local.statistics)
+    result = algorithm.update(local.grads, sent.params, local.algorithm, comm, lr)
+    params, algorithm_state = contracts.of_update(result, before=(state.params, state.algorithm))
+    return Update(params, algorithm_state, comm.statistics, comm.used_gradients)
 
 
 def next_state(
@@ -34,7 +47,7 @@ def next_state(
     sent: Sent,
     targets: Targets,
     local: Local,
-    updated: phases.Update,
+    updated: Update,
     comm: Round,
 ) -> TrainState:
     """Returns the state after a step. Agents that took no part in it keep their old values."""

@@ -7,20 +7,17 @@ one pure function. The trainer, `ccl_jax.make_train_step` and real sites all use
 
 from collections.abc import Callable
 
-import jax
 import jax.numpy as jnp
 import optax
 
 from ccl_jax import lowering, trees
 from ccl_jax._core.batch import Batch
 from ccl_jax.algorithms import Algorithm, base
-from ccl_jax.devices import memory
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Network
-from ccl_jax.training import private_step
+from ccl_jax.training import allocator, private_step
 from ccl_jax.training._model import FunctionalModel, as_functional
 from ccl_jax.training.exchange import communicate, cross_features, disclosed, mixes_statistics
-from ccl_jax.training.gradient import activation_bytes
 from ccl_jax.training.local_gradients import make_gradients
 from ccl_jax.training.local_update import next_state, update
 from ccl_jax.training.objective import Objective
@@ -69,8 +66,6 @@ def make_step(
 
     def step(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         lr = jnp.asarray(schedule(state.step), trees.sum_type(state.params))
-        if lowering.uses_cpu_kernels() and not network.sites:
-            _keep_buffers(model, network.topology.agents, state, batch)
         comm = network.round(state.step, state.memory, disclosed(model, objective, state, batch))
 
         # 1. Send the parameters to the neighbours and mix.
@@ -91,16 +86,7 @@ def make_step(
 
     def step_in_groups(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
         with lowering.in_groups(private_step.group_size(objective, agents_at_once)):
+            allocator.tune(model, network, state, batch)
             return step(state, batch)
 
     return step_in_groups
-
-
-def _keep_buffers(model: FunctionalModel, agents: int, state: TrainState, batch: Batch) -> None:
-    """Lets the C library keep the parameters and gradients of all agents, and one's activations."""
-    variables, inputs = trees.shapes_of_one(((state.params, state.model_state), batch.inputs))
-    stacked = 2 * agents * sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(variables[0]))
-    if stacked >= memory.LARGE or activation_bytes(model, variables, inputs) >= memory.LARGE:
-        memory.keep_freed()
-    else:
-        memory.keep_some_freed()

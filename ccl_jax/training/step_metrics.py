@@ -7,9 +7,9 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms.phases import Update
 from ccl_jax.network import Round, Traffic
 from ccl_jax.training.local_gradients import Local
+from ccl_jax.training.local_update import Update
 
 PyTree = Any
 

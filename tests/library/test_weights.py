@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import ccl_jax
-from ccl_jax.training import gradient
+from ccl_jax.training import microbatches
 from tests.test_examples import default_promotion  # noqa: F401 (a fixture)
 
 pytestmark = pytest.mark.usefixtures("default_promotion")
@@ -67,7 +67,7 @@ def survival(risks, times, mask):
 
 
 def test_a_loss_sees_the_whole_batch_and_can_exclude_the_padding(monkeypatch):
-    monkeypatch.setattr(gradient, "_microbatches", lambda *_: 3)  # As for a large model.
+    monkeypatch.setattr(microbatches, "_count_for_size", lambda *_: 3)  # As for a large model.
     model = ccl_jax.FunctionalModel(lambda w, s, x, _: (w * x, s), lambda w, _, x: w * x, True)
     mask = np.arange(6) < np.array([[6], [3]])
     _, metrics = one_step(survival, (RISKS, TIMES, mask), model)

@@ -201,7 +201,7 @@ def of(*names):
 )
 def test_only_what_is_needed_is_computed_and_sent(method, chosen, foreign, sizes, monkeypatch):
     # The estimate of the memory traces the model, but computes nothing.
-    monkeypatch.setattr("ccl_jax.training.step.activation_bytes", lambda *_: 0)
+    monkeypatch.setattr("ccl_jax.training.allocator.activation_bytes", lambda *_: 0)
     objective = Objective(CLASSES, **chosen)
     algorithm, network = algorithms.create(method), Network(graphs.make("ring", 3))
     model = Counted()

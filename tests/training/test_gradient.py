@@ -9,7 +9,7 @@ import optax
 import pytest
 
 from ccl_jax import lowering, models, training
-from ccl_jax.training import Objective, gradient
+from ccl_jax.training import Objective, as_functional, gradient, microbatches
 from ccl_jax.training.exchange import forward_for_losses
 from tests.support.tiny import CLASSES, IMAGE, TinyModel, batch
 
@@ -122,7 +122,7 @@ def test_batches_with_large_activations_are_divided(name, size, parts):
     model = models.make(name, 10)
     params, _ = models.shapes(model, image)
     images = jax.ShapeDtypeStruct((size, *image), jnp.float32)
-    assert gradient._microbatches(model, params, images) == parts
+    assert microbatches._count_for_size(as_functional(model), params, images) == parts
 
 
 def test_class_weights_scale_the_loss_of_each_sample():
