@@ -3,11 +3,14 @@
 import ast
 import functools
 import graphlib
+import json
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+
+from tests.support import small_files
 
 ROOT = Path(__file__).parents[1]
 FILES = {
@@ -17,6 +20,11 @@ FILES = {
 }
 # By which programs and the command line come in, to everything.
 DOORS = {"ccl_jax", "ccl_jax.__main__"}
+# The code of sites, tables, texts and folders, and that of the other algorithms.
+BESIDE_THE_CORE = re.compile(
+    r"sites|.*\.site_|tasks\.(?!_names)|runs\.adapters\.tasks\.|.*\.(tables|spreadsheets)$"
+    r"|data\.sets\.folders|algorithms\._built_in"
+)
 
 
 def imports(node: ast.AST) -> Iterator[str]:
@@ -106,15 +114,80 @@ from ccl_jax import *
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 
 
-def test_an_image_run_loads_no_code_of_sites_tasks_or_folders(tmp_path):
-    program = f"""
+def loaded_by(program: str) -> dict[str, int]:
+    """Runs a program in a new process, and returns the lines of the package's modules that it loads."""
+    report = "\nimport json, sys\nprint(json.dumps(list(sys.modules)))"
+    command = [sys.executable, "-c", program + report]
+    output = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
+    modules = [x for x in json.loads(output.splitlines()[-1]) if x.partition(".")[0] == "ccl_jax"]
+    return {x.removeprefix("ccl_jax."): len(FILES[x].read_text().splitlines()) for x in modules}
+
+
+def test_the_program_of_the_readme_loads_only_the_core():
+    program = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[1]
+    lines = loaded_by(program)
+    assert "training.step" in lines
+    assert [
+        x for x in lines if BESIDE_THE_CORE.match(x) or x.startswith(("runs", "data.sets"))
+    ] == []
+    assert sum(lines.values()) <= 20_000, lines
+
+
+def test_a_cifar10_run_loads_only_the_core_and_the_trainer(tmp_path):
+    small_files.cifar10(tmp_path, a_batch=32)
+    flags = ["--preset=ring16/0.01", "--model=resnet8", "--agents=4", "--epochs=1", "--devices=1"]
+    flags += [f"--data_dir={tmp_path}", f"--workdir={tmp_path}/run"]
+    lines = loaded_by(f"""
+import contextlib, runpy, sys
+sys.argv[1:] = {flags}
+with contextlib.suppress(SystemExit):
+    runpy.run_module("experiments.cifar10", run_name="__main__", alter_sys=True)
+""")
+    assert (tmp_path / "run/summary.json").exists()
+    assert [x for x in lines if BESIDE_THE_CORE.match(x)] == []
+    assert sum(lines.values()) <= 40_000, lines
+
+
+def test_optional_modules_exist_and_register_nothing():
+    optional = [
+        f"{package}.{name}"
+        for package, file in FILES.items()
+        if file.name == "__init__.py"
+        for node in ast.walk(ast.parse(file.read_text()))
+        if isinstance(node, ast.keyword) and node.arg == "optional"
+        for name in ast.literal_eval(node.value)
+    ]
+    assert "ccl_jax.runs.personal" in optional and set(optional) <= FILES.keys()
+    registers = re.compile(r"^@?[\w.]*register\(", re.MULTILINE)
+    assert [module for module in optional if registers.search(FILES[module].read_text())] == []
+
+
+def test_an_optional_module_loads_on_first_use_and_can_be_patched():
+    program = """
 import sys
-from ccl_jax.runs import Config, sweep
-from experiments import cifar10, cli
-flags = ["--dataset=digits", "--agents=2", "--epochs=1", "--devices=1", "--nofigures"]
-assert cli.run_main(sweep.main, Config(), None, ["", *flags, "--workdir={tmp_path}/run"]) == 0
-unused = ("sites", "tasks.t", "tasks._definition", "data.sets.folders.", "algorithms._built_in")
-assert not [x for x in sys.modules if x.removeprefix("ccl_jax.").startswith(unused)], list(sys.modules)
+from unittest import mock
+from ccl_jax.devices import gpus
+assert "ccl_jax.devices.gpus" not in sys.modules
+assign = gpus.assign
+module = sys.modules["ccl_jax.devices.gpus"]
+with mock.patch.object(gpus, "assign", "patched"):
+    assert module.assign == "patched"
+assert module.assign is assign
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
+def test_modules_can_be_loaded_while_a_function_is_traced():
+    """An array that a module created at that time would be a tracer, and useless afterwards."""
+    packages = ("_core", "algorithms", "data", "graphs", "losses", "models", "network", "privacy")
+    modules = [x for x in FILES if x.removeprefix("ccl_jax.").startswith((*packages, "training"))]
+    modules = [x for x in modules if ".pytorch" not in x]  # These need an optional package.
+    program = f"""
+import importlib, jax
+def load():
+    for module in {modules}:
+        importlib.import_module(module)
+assert not jax.make_jaxpr(load)().eqns
 """
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
 

@@ -28,16 +28,16 @@ if TYPE_CHECKING:
 
     # isort: split
     # For other packages of this project.
-    from ccl_jax.algorithms._asynchronous import is_asynchronous
+    from ccl_jax.algorithms import optimizers, tree_all_reduce
     from ccl_jax.algorithms._exact import ExactUpdate
-    from ccl_jax.algorithms._fedavg import clients_per_round, has_server_model
+    from ccl_jax.algorithms._families import has_server_model, is_asynchronous, is_diloco
+    from ccl_jax.algorithms._fedavg import clients_per_round
     from ccl_jax.algorithms._matrix_axes import MatrixAxes
     from ccl_jax.algorithms._matrix_options import FLATTEN
     from ccl_jax.algorithms._matrix_tracing import trace as trace_matrix_axes
     from ccl_jax.algorithms._named_optimizers import defaults_of as optimizer_defaults
     from ccl_jax.algorithms._optax import needs_loss
     from ccl_jax.algorithms._optax import unwrap as unwrap_optimizer
-    from ccl_jax.algorithms.diloco import is_diloco
 
 __all__ = [
     "ASYNCHRONOUS",

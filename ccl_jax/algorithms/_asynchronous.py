@@ -15,7 +15,7 @@ import jax.numpy as jnp
 
 from ccl_jax import lowering, trees
 from ccl_jax._core import ranges, signatures
-from ccl_jax.algorithms import base, contracts
+from ccl_jax.algorithms import _families, base, contracts
 from ccl_jax.network import Round, events
 from ccl_jax.network.traffic import message_bytes
 
@@ -149,11 +149,7 @@ def asynchronous(
     )
 
 
-def is_asynchronous(algorithm: base.Algorithm) -> bool:
-    """Returns whether an algorithm was built by `asynchronous`, even if it is not registered."""
-    return algorithm.communicate is _communicate
-
-
+@_families.mark(_families.ASYNCHRONOUS)
 def _communicate(
     params: PyTree, state: AsynchronousState, comm: Round, lr: jax.Array
 ) -> tuple[PyTree, AsynchronousState, None]:

@@ -23,7 +23,7 @@ import optax
 
 from ccl_jax import trees
 from ccl_jax._core import ranges
-from ccl_jax.algorithms import _exact, base
+from ccl_jax.algorithms import _exact, _families, base
 from ccl_jax.algorithms._local_optimizer import LocalOptimizer
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Round
@@ -154,11 +154,7 @@ def with_server_model(optimizer: LocalOptimizer, clients: Clients) -> base.Algor
     return base.Algorithm(init, _StartOfStep(clients), update, models=models)
 
 
-def has_server_model(algorithm: base.Algorithm) -> bool:
-    """Returns whether an algorithm is the result of `with_server_model`."""
-    return isinstance(algorithm.communicate, _StartOfStep)
-
-
+@_families.mark(_families.SERVER_MODEL)
 @dataclasses.dataclass(frozen=True, eq=False)
 class _StartOfStep:
     """The algorithm's `communicate`, which sends nothing, but announces the clients that train."""

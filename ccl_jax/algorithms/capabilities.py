@@ -4,9 +4,8 @@ import numpy as np
 
 from ccl_jax.algorithms import base, graph_checks
 from ccl_jax.graphs import Topology
-from ccl_jax.network import CustomCompressor, Network, events
+from ccl_jax.network import Network, custom_compressor, events, low_bit
 from ccl_jax.network.compression import INT8
-from ccl_jax.network.low_bit import Codec
 
 
 def check_network(method: base.Method, network: Network, **hyperparameters: object) -> None:
@@ -57,9 +56,9 @@ def check_network(method: base.Method, network: Network, **hyperparameters: obje
             f"gossip_steps is {network.gossip_steps}, but {name} does not gossip. Remove "
             "--gossip_steps."
         )
-    if bears.along_tree and isinstance(network.compressor, CustomCompressor):
+    if bears.along_tree and isinstance(network.compressor, custom_compressor.CustomCompressor):
         raise ValueError(network.compressor.refusal_of_sums(name))
-    is_low_bit = isinstance(network.compressor, Codec)
+    is_low_bit = isinstance(network.compressor, low_bit.Codec)
     if bears.along_tree and not is_low_bit and network.compressor not in (None, INT8):
         raise ValueError(
             f"{name} supports only int8, int4 and int2. Use, for example, --compression=int4."

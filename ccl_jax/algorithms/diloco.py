@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import optax
 
 from ccl_jax import trees
-from ccl_jax.algorithms import _exact, base, optimizers, tree_all_reduce
+from ccl_jax.algorithms import _exact, _families, base, optimizers, tree_all_reduce
 from ccl_jax.network import Round
 
 PyTree = Any
@@ -93,11 +93,7 @@ def diloco(
     return base.Algorithm(init, _communicate, update)
 
 
-def is_diloco(algorithm: base.Algorithm) -> bool:
-    """Returns whether an algorithm is a result of `diloco`."""
-    return algorithm.communicate is _communicate
-
-
+@_families.mark(_families.DILOCO)
 def _communicate(
     params: PyTree, state: DilocoState, comm: Round, lr: jax.Array
 ) -> tuple[PyTree, DilocoState, None]:

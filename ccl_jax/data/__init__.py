@@ -18,4 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = ["datasets"]
 
-lazy.attach(__name__)
+lazy.attach(
+    __name__,
+    optional=("copies", "dicom", "feature_shift", "heterogeneity", "images", "site_batches"),
+)

@@ -61,21 +61,6 @@ def label_noise(
     return noisy
 
 
-def noise_rates(text: str, agents: int) -> np.ndarray:
-    """Reads rates in [0, 1]: "0.1" for all agents, "0:0.4" for rates that grow evenly over agents."""
-    try:
-        low, _, high = text.partition(":")
-        first, last = float(low), float(high or low)
-    except ValueError:
-        first = last = np.nan
-    if not (0 <= first <= 1 and 0 <= last <= 1):
-        raise ValueError(
-            f"--label_noise has the invalid value {text!r}. Pass a rate in [0, 1] such as 0.1, or "
-            "the rates of the first and the last agent, such as 0:0.4."
-        )
-    return np.linspace(first, last, agents)
-
-
 def join(datasets: Sequence[Dataset]) -> tuple[Dataset, np.ndarray]:
     """Puts datasets together: classes of one name are one class, numbered as the first set has it.
 

@@ -2,6 +2,8 @@
 
 import dataclasses
 
+import numpy as np
+
 from ccl_jax._core import ranges
 from ccl_jax._core.settings import DATA, in_group, listed
 from ccl_jax.data import datasets
@@ -188,3 +190,18 @@ class DataSettings:
         "comma-separated names or patterns of files and folders in --data_dir to skip, for example "
         "'thumbs,*_old.png'; the masks of other images are also skipped, unless one entry is none",
     )
+
+
+def noise_rates(text: str, agents: int) -> np.ndarray:
+    """Reads rates in [0, 1]: "0.1" for all agents, "0:0.4" for rates that grow evenly over agents."""
+    try:
+        low, _, high = text.partition(":")
+        first, last = float(low), float(high or low)
+    except ValueError:
+        first = last = np.nan
+    if not (0 <= first <= 1 and 0 <= last <= 1):
+        raise ValueError(
+            f"--label_noise has the invalid value {text!r}. Pass a rate in [0, 1] such as 0.1, or "
+            "the rates of the first and the last agent, such as 0:0.4."
+        )
+    return np.linspace(first, last, agents)

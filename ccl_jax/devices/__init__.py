@@ -7,4 +7,4 @@ environment, memory  JAX's settings, the compilation cache and the allocator
 
 from ccl_jax._core import lazy
 
-lazy.attach(__name__)
+lazy.attach(__name__, optional=("gpus",))

@@ -13,18 +13,22 @@ from typing import Any
 import numpy as np
 
 from ccl_jax._core import limits
-from ccl_jax.models import _checkpoint_files, _checkpoint_weights, configurations, pretrained
+from ccl_jax.models import _checkpoint_files, _checkpoint_weights, configurations
+from ccl_jax.models._checkpoint import Checkpoint
 from ccl_jax.models._checkpoint_files import Location, MissingFile, locate, sha256
 from ccl_jax.models._checkpoint_weights import WEIGHTS
 from ccl_jax.models.configurations import Description, parameter_names
 from ccl_jax.models.convert import to_torch
 from ccl_jax.models.preprocessing import Preprocessing
-from ccl_jax.models.pretrained import Checkpoint
 from ccl_jax.models.resnet import ResNet
 from ccl_jax.models.vit import ViT, merge_lora
 
 
-@pretrained.register("hub", image_size=lambda name: _describe(locate(name)).image_size)
+def image_size(name: str) -> int:
+    """Returns the size of the images that a checkpoint expects, without reading its weights."""
+    return _describe(locate(name)).image_size
+
+
 def read(name: str) -> Checkpoint:
     """Reads a checkpoint from a folder or from the Hub.
 

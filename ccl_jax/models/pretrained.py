@@ -9,7 +9,7 @@
 
 import hashlib
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -20,44 +20,9 @@ from flax import traverse_util
 from ccl_jax import lowering
 from ccl_jax._core import messages, signatures
 from ccl_jax._core.names import check_free
-from ccl_jax.models.finetuning import HEAD, Pixels
-from ccl_jax.models.vit import ViT, lora_a, resize_positions
-
-
-class Checkpoint(NamedTuple):
-    """A pretrained model with its weights and its preprocessing.
-
-    Attributes:
-        module: A Linen module that maps normalized images `[batch, H, W, C]` to `(features, logits)`.
-            It has the fields `num_classes` and `dtype`, and its last layer is called `head`.
-        variables: `{"params": ...}`, and `"batch_stats"` if the module has them.
-        image_size: The height and width of the images, in pixels.
-        mean: The mean of each channel (red, green and blue, or grey), for pixels from 0 to 1.
-        std: The standard deviation of each channel.
-        class_names: The names of the classifier's classes, or () if they are unknown.
-        checksum: The SHA-256 of the weights. If it is empty, it is computed when the model is loaded.
-        library: "transformers" or "timm", the format in which the model is exported.
-
-    Example:
-        >>> module = ccl_jax.models.make("digits-cnn", num_classes=10)
-        >>> variables = jax.jit(module.init)(jax.random.key(0), jnp.zeros((1, 8, 8, 1)))
-        >>> checkpoint = ccl_jax.models.pretrained.Checkpoint(module, variables, 8, (0.5,), (0.5,))
-    """
-
-    module: nn.Module
-    variables: Mapping[str, Any]
-    image_size: int
-    mean: tuple[float, ...]
-    std: tuple[float, ...]
-    class_names: tuple[str, ...] = ()
-    checksum: str = ""
-    library: str = "transformers"
-
-    @property
-    def pixels(self) -> Pixels:
-        """The image size and the normalization that the model expects."""
-        return Pixels(self.image_size, self.mean, self.std)
-
+from ccl_jax.models import hub, vit
+from ccl_jax.models._checkpoint import Checkpoint
+from ccl_jax.models.finetuning import HEAD
 
 Source = Callable[[str], Checkpoint]
 """Reads the network that is called NAME in `--model=SOURCE:NAME`."""
@@ -100,6 +65,11 @@ def register(
         return read
 
     return enter
+
+
+@register("hub", image_size=lambda name: hub.image_size(name))
+def _from_hub(name: str) -> Checkpoint:
+    return hub.read(name)
 
 
 def source_of(model: str) -> str | None:
@@ -158,7 +128,7 @@ def load(
     for field in ("num_classes", "dtype"):
         if not hasattr(found.module, field):
             raise ValueError(f"The model of {name} has no field {field}. Add it to the module.")
-    if lora and not isinstance(found.module, ViT):
+    if lora and not isinstance(found.module, vit.ViT):
         instead = "--train=last:N to train its last blocks"
         if not hasattr(found.module, "layers"):
             instead = "--train=head or --train=all"
@@ -173,7 +143,7 @@ def load(
         params.pop(HEAD, None)
     classes = found.module.num_classes if num_classes is None else num_classes
     module = found.module.clone(num_classes=classes, dtype=dtype)
-    if isinstance(module, ViT):
+    if isinstance(module, vit.ViT):
         module = module.clone(lora=lora, class_only=class_only)
     size = image_size or found.image_size
     expected = _shapes(name, module, (size, size, len(found.mean)))
@@ -254,12 +224,12 @@ def _complete(params: dict[str, Any], expected: Mapping[str, Any]) -> None:
         params.setdefault("head", zeros(expected["head"]))
     for name, layer in expected.items():
         if name in params and "lora_a" in layer:
-            fixed = lora_a(int(name.removeprefix("block")), *layer["lora_a"].shape[1:])
+            fixed = vit.lora_a(int(name.removeprefix("block")), *layer["lora_a"].shape[1:])
             params[name] |= {"lora_a": fixed, **zeros({"lora_b": layer["lora_b"]})}
     embed = params.get("embed", {})
     if "position_embeddings" in embed:
         tokens = expected["embed"]["position_embeddings"].shape[1]
-        embed["position_embeddings"] = resize_positions(embed["position_embeddings"], tokens)
+        embed["position_embeddings"] = vit.resize_positions(embed["position_embeddings"], tokens)
 
 
 def _check(name: str, variables: Mapping[str, Any], expected: Mapping[str, Any]) -> None:

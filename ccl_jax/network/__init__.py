@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
     # isort: split
     # For other packages of this project.
+    from ccl_jax.network import _custom_compressor as custom_compressor
     from ccl_jax.network import _events as events
     from ccl_jax.network import _link_file as link_file
     from ccl_jax.network import _link_table as link_table
-    from ccl_jax.network._custom_compressor import CustomCompressor
     from ccl_jax.network._layouts import Layout
     from ccl_jax.network._layouts import guess as guess_layout
     from ccl_jax.network._links import Links, graph_rows
@@ -32,7 +32,20 @@ if TYPE_CHECKING:
         summands_of,
         undivided_plan,
     )
+    from ccl_jax.network._tree_sums import Division, Leaves
 
 __all__ = ["Clock", "Faults", "Message", "Network", "Round", "Speeds", "Traffic"]
 
-lazy.attach(__name__)
+lazy.attach(
+    __name__,
+    optional=(
+        "_custom_compressor",
+        "_events",
+        "_layouts",
+        "_link_file",
+        "_link_table",
+        "_piecewise",
+        "_tree_sums",
+        "low_bit",
+    ),
+)

@@ -8,17 +8,19 @@ read may depend on it, and takes a further round. A reply follows the messages t
 
 import zlib
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax.network import _timeline, _tree_sums
-from ccl_jax.network._sum_plan import Plan
 from ccl_jax.network.faults import Conditions
 from ccl_jax.network.setup import Setup
 from ccl_jax.network.traffic import Traffic, all_reduce_bytes, all_reduce_rounds
+
+if TYPE_CHECKING:
+    from ccl_jax.network._sum_plan import Plan
 
 
 class Accounts:
@@ -145,7 +147,7 @@ class Accounts:
         )
         return takes_place
 
-    def tree_sum(self, name: str, plan: Plan, is_active: jax.Array) -> None:
+    def tree_sum(self, name: str, plan: "Plan", is_active: jax.Array) -> None:
         """Counts the messages and rounds of one sum, including those of dropped messages."""
         faults, first_tree = self._network.faults, plan.trees[0]
         self._now = self._now + 2 * first_tree.depth

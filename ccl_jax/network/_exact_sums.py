@@ -1,18 +1,19 @@
 """The operations of a `Round` that involve all agents: the exact mean and the exact sum."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import trees
+from ccl_jax import graphs, trees
 from ccl_jax._core import messages
-from ccl_jax.graphs import shallowest_trees
 from ccl_jax.network import _tree_sums
 from ccl_jax.network._round_state import RoundState
-from ccl_jax.network._tree_sums import Division, Leaves
 from ccl_jax.network.traffic import all_reduce_bytes, message_bytes
+
+if TYPE_CHECKING:
+    from ccl_jax.network._tree_sums import Division, Leaves
 
 PyTree = Any
 
@@ -106,7 +107,9 @@ class ExactSums(RoundState):
 
         selected = jax.tree.unflatten(structure, [lossy.get(k) for k in range(len(leaves))])
         compressor = self._fit_compressor(selected, lead=1) if lossy else None
-        division = _tree_sums.divide(shallowest_trees(network.topology), exact, lossy, compressor)
+        division = _tree_sums.divide(
+            graphs.shallowest_trees(network.topology), exact, lossy, compressor
+        )
         if network.secure_sums:
             division = _tree_sums.with_masks(division, gradients=sum(chosen))
         network.sizes[name] = sum(division.plan.share_bytes)
@@ -131,8 +134,8 @@ class ExactSums(RoundState):
         return self._links.mean(tree)
 
     def _sum(
-        self, name: str, exact: Leaves, tiles: Leaves, division: Division
-    ) -> tuple[Leaves, Leaves]:
+        self, name: str, exact: "Leaves", tiles: "Leaves", division: "Division"
+    ) -> "tuple[Leaves, Leaves]":
         """Returns the sums of all leaves and the errors of the `tiles`; unused in a local step."""
         if not tiles:
             return self._links.sum(exact), {}

@@ -1,14 +1,16 @@
 """A network that skips the arithmetic of compression, for steps that are traced and never run."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jax
 
 from ccl_jax.network._round_state import StepInputs
-from ccl_jax.network._tree_sums import Division, Leaves
 from ccl_jax.network.memory import Memory
 from ccl_jax.network.network import Network
 from ccl_jax.network.round import Round
+
+if TYPE_CHECKING:
+    from ccl_jax.network._tree_sums import Division, Leaves
 
 PyTree = Any
 
@@ -52,6 +54,6 @@ class _OutlineRound(Round):
         return _Unchanged()
 
     def _sum(
-        self, name: str, exact: Leaves, tiles: Leaves, division: Division
-    ) -> tuple[Leaves, Leaves]:
+        self, name: str, exact: "Leaves", tiles: "Leaves", division: "Division"
+    ) -> "tuple[Leaves, Leaves]":
         return exact | tiles, tiles

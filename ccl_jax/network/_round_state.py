@@ -10,7 +10,6 @@ import jax.numpy as jnp
 from ccl_jax.network import _events, _piecewise
 from ccl_jax.network._accounts import Accounts
 from ccl_jax.network._links import Links, graph_rows
-from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network.channels import Moment
 from ccl_jax.network.faults import Conditions, Delivery
 from ccl_jax.network.memory import Memory
@@ -175,7 +174,7 @@ class RoundState:
         """Returns the `Traffic` of this round so far."""
         return self._accounts.traffic(self.active, self._first_hop, self.conditions)
 
-    def scheduler(self, pattern: _events.Pattern, size: int) -> _events.Scheduler:
+    def scheduler(self, pattern: "_events.Pattern", size: int) -> "_events.Scheduler":
         """Returns the scheduler of `algorithms.asynchronous`, for messages of `size` bytes.
 
         :meta private:
@@ -183,8 +182,8 @@ class RoundState:
         return _events.Scheduler.create(self._network, pattern, size)
 
     def take_events(
-        self, pattern: _events.Pattern, size: int, agenda: _events.Agenda
-    ) -> tuple[_events.Events, _events.Agenda]:
+        self, pattern: "_events.Pattern", size: int, agenda: "_events.Agenda"
+    ) -> "tuple[_events.Events, _events.Agenda]":
         """Returns the events of an asynchronous step and the next agenda, and counts the messages.
 
         :meta private:
@@ -227,7 +226,7 @@ class RoundState:
         """Adds real failures to the simulated ones."""
         return conditions
 
-    def _fit_compressor(self, tree: PyTree, lead: int) -> Piecewise:
+    def _fit_compressor(self, tree: PyTree, lead: int) -> "_piecewise.Piecewise":
         """Returns the network's compressor for a message, with the layouts of the parameters in it."""
         compressor: Any = self._network.compressor
         if not isinstance(compressor, _piecewise.PieceCompressor):

@@ -9,17 +9,19 @@ edges (`ccl_jax.network.faults`).
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from ccl_jax import trees
 from ccl_jax.network import compression
-from ccl_jax.network._custom_compressor import CustomCompressor
-from ccl_jax.network._piecewise import Piecewise
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.traffic import message_bytes
+
+if TYPE_CHECKING:
+    from ccl_jax.network._custom_compressor import CustomCompressor
+    from ccl_jax.network._piecewise import Piecewise
 
 PyTree = Any
 
@@ -174,7 +176,7 @@ class Compressed(Channel):
         what is then sent, where that is alike.
     """
 
-    compressor: Compressor | CustomCompressor | Piecewise
+    compressor: "Compressor | CustomCompressor | Piecewise"
     before: Channel = Exact()
     from_zero: bool = False
 
@@ -231,7 +233,7 @@ class Feedback(Channel):
       before: What the values go through first, which remembers nothing.
     """
 
-    compressor: Compressor | CustomCompressor | Piecewise
+    compressor: "Compressor | CustomCompressor | Piecewise"
     before: Channel = Exact()
 
     def start(self, values: PyTree) -> PyTree:

@@ -8,16 +8,16 @@ message to the next. `register` adds a user's compressor.
 import math
 import re
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import jax
 import jax.numpy as jnp
 
 from ccl_jax._core.names import check_free, look_up_own
-from ccl_jax.network import _layouts
-from ccl_jax.network._custom_compressor import CustomCompressor, Registration
-from ccl_jax.network._layouts import Layout, Shape
-from ccl_jax.network.low_bit import Codec
+from ccl_jax.network import _custom_compressor, _layouts, low_bit
+
+if TYPE_CHECKING:
+    from ccl_jax.network._layouts import Layout, Shape
 
 PyTree = Any
 
@@ -57,19 +57,23 @@ class Compressor(NamedTuple):
         sizes = [math.prod(x.shape[lead:]) for x in jax.tree.leaves(tree)]
         return sum(self.wire_bytes(size) for size in sizes if size)
 
-    def default_layout(self, shape: Shape) -> Layout:
+    def default_layout(self, shape: "Shape") -> "Layout":
         """An array that is not known to be a parameter is compressed as a whole."""
         return _layouts.whole(shape)
 
-    def compress_pieces(self, x: jax.Array, layout: Layout, lead: int) -> jax.Array:
+    def compress_pieces(self, x: jax.Array, layout: "Layout", lead: int) -> jax.Array:
         """Compresses each piece of an array separately, such as each layer of a stack."""
         if layout.pieces == 1:
             return self(x, lead)
         return layout.join(self(layout.split(x, lead), lead + 1), x.shape, lead)
 
-    def piece_bytes(self, layout: Layout, dtype: Any) -> int:
+    def piece_bytes(self, layout: "Layout", dtype: Any) -> int:
         """Returns the size of one compressed piece."""
         return self.message_bytes(jax.ShapeDtypeStruct(layout.piece_shape, dtype), lead=0)
+
+
+Compression: TypeAlias = "Compressor | low_bit.Codec | _custom_compressor.CustomCompressor | None"
+"""The result of `make`: a built-in compressor, a code for sums, a user's compressor, or none."""
 
 
 def feedback(
@@ -131,19 +135,19 @@ def top_k(fraction: float) -> Compressor:
 SIGN = Compressor("sign", _sign, lambda size: -(-size // 8) + 4)
 INT8 = Compressor("int8", _quantize, lambda size: size + 4)
 
-_BUILDERS: dict[str, Callable[[str], Compressor | Codec | None]] = {
+_BUILDERS: dict[str, Callable[[str], Compression]] = {
     "none": lambda option: None,
     "sign": lambda option: SIGN,
     "int8": lambda option: INT8,
-    "int4": lambda option: Codec(4),
-    "int2": lambda option: Codec(2),
+    "int4": lambda option: low_bit.Codec(4),
+    "int2": lambda option: low_bit.Codec(2),
     "top-k": lambda option: top_k(_fraction(option)),
 }
 
 
 NAMES = tuple(_BUILDERS)
 
-REGISTRY: dict[str, Registration] = {}
+REGISTRY: dict[str, "_custom_compressor.Registration"] = {}
 """The compressors that users have registered."""
 
 
@@ -207,13 +211,13 @@ def register(name: str, *, summary: str, reference: str = "") -> Callable[..., A
             )
         builders = _BUILDERS | {key: entry.build for key, entry in REGISTRY.items()}
         check_free("compressor", name, build.__module__, builders)
-        REGISTRY[name] = Registration(name, build, summary, reference)
+        REGISTRY[name] = _custom_compressor.Registration(name, build, summary, reference)
         return build
 
     return enter
 
 
-def make(name: str) -> Compressor | Codec | CustomCompressor | None:
+def make(name: str) -> Compression:
     """A compressor by name: "none", "sign", "int8", "top-k:0.01" with the fraction kept, or a user's.
 
     "int4" and "int2" apply only to `Round.tree_sum`.
@@ -222,8 +226,8 @@ def make(name: str) -> Compressor | Codec | CustomCompressor | None:
       ValueError: Unknown name, or invalid options, such as top-k without a fraction in (0, 1].
     """
     kind, _, option = name.partition(":")
-    entry = look_up_own("compression", kind, {**_BUILDERS, **REGISTRY})
-    return entry.make(name) if isinstance(entry, Registration) else entry(option)
+    entry: Any = look_up_own("compression", kind, {**_BUILDERS, **REGISTRY})
+    return entry.make(name) if kind in REGISTRY else entry(option)
 
 
 def _fraction(option: str) -> float:

@@ -36,7 +36,6 @@ from ccl_jax.network import _turns
 from ccl_jax.network._exact_sums import ExactSums
 from ccl_jax.network._links import Links, graph_rows
 from ccl_jax.network._round_state import StepInputs  # noqa: F401 (for other packages)
-from ccl_jax.network._tree_sums import Division, Leaves  # noqa: F401 (for other packages)
 from ccl_jax.network.channels import Channel, Compressed, Feedback, Moment
 from ccl_jax.network.messages import Message
 from ccl_jax.network.setup import message_keys

@@ -12,12 +12,10 @@ import numpy as np
 from ccl_jax._core import messages, randomness, ranges
 from ccl_jax._core.settings import NETWORK, check, in_group
 from ccl_jax.graphs.topology import Topology
-from ccl_jax.network import device_blocks
-from ccl_jax.network._custom_compressor import CustomCompressor
+from ccl_jax.network import _custom_compressor, device_blocks, low_bit
 from ccl_jax.network.channels import Channel, Compressed, Exact, Feedback, Lagging, Noisy, OnlySums
-from ccl_jax.network.compression import Compressor
+from ccl_jax.network.compression import Compression
 from ccl_jax.network.faults import Faults, find_contacts
-from ccl_jax.network.low_bit import Codec
 from ccl_jax.network.mixing import choose
 from ccl_jax.network.speeds import Speeds
 
@@ -69,7 +67,7 @@ class Setup(TalkSettings):
         topology: Topology,
         *,
         coins: int | None = None,
-        compressor: Compressor | Codec | CustomCompressor | None = None,
+        compressor: Compression = None,
         devices: int = 1,
         faults: Faults | None = None,
         noise_seed: int = 0,
@@ -119,7 +117,7 @@ class Setup(TalkSettings):
     @sites.setter
     def sites(self, sites: bool) -> None:
         # Sites would send dense arrays, and count the bytes that the compressor declares.
-        if sites and isinstance(self.compressor, CustomCompressor):
+        if sites and isinstance(self.compressor, _custom_compressor.CustomCompressor):
             raise ValueError(
                 f"The compressor {self.compressor.name} does not work at sites, which can encode only "
                 "the built-in compressors. Use --compression=int8, sign or top-k:FRACTION."
@@ -175,7 +173,9 @@ class Setup(TalkSettings):
 
     def compression_key(self, step: jax.Array) -> jax.Array | None:
         """Returns the key of a user's compressor in a step, or None without such a compressor."""
-        if not isinstance(self.compressor, CustomCompressor):
+        if self.compressor is None:
+            return None
+        if not isinstance(self.compressor, _custom_compressor.CustomCompressor):
             return None
         return jax.random.fold_in(self.named_key("ccl_jax.network.compression"), step)
 
@@ -217,7 +217,7 @@ class Channels(NamedTuple):
 
 def _channels(
     topology: Topology,
-    compressor: Compressor | Codec | CustomCompressor | None,
+    compressor: Compression,
     start: str,
     faults: Faults,
     message_noise: float,
@@ -249,7 +249,7 @@ def _channels(
             f"{why}, but on {topology.name} the neighbours change. Remove --compression, or use a "
             "static graph."
         )
-    if isinstance(compressor, Codec):
+    if isinstance(compressor, low_bit.Codec):
         return Channels(untouched, exact, OnlySums(), replies, OnlySums())
     smaller = Compressed(compressor, exact, start == "zero")
     return Channels(untouched, exact, smaller, replies, Feedback(compressor, replies))

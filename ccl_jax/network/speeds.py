@@ -68,7 +68,7 @@ class Rates:
 
     seconds_per_step: np.ndarray
     bytes_per_second: np.ndarray
-    links: _link_table.LinkTable
+    links: "_link_table.LinkTable"
 
     def latency_seconds(self, sender: int, receiver: int) -> float:
         """Returns the one-way latency of a link, or raises ValueError if the table omits it."""
@@ -128,7 +128,7 @@ def _per_agent(name: str, given: Any, agents: int, allowed: ranges.Range) -> np.
     return np.broadcast_to(values, agents)
 
 
-def _links(latency_ms: Any, agents: int) -> _link_table.LinkTable:
+def _links(latency_ms: Any, agents: int) -> "_link_table.LinkTable":
     if isinstance(latency_ms, _link_table.LinkTable):  # The trainer has matched its names.
         return latency_ms
     if isinstance(latency_ms, str | os.PathLike):

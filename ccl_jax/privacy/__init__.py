@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 from ccl_jax._core import lazy
 
 if TYPE_CHECKING:
+    from ccl_jax.privacy._batch import PrivateBatch
     from ccl_jax.privacy._clipping import private_gradient
     from ccl_jax.privacy._guarantee import Guarantee, guarantee, unrecorded_guarantee
     from ccl_jax.privacy._mechanism import Mechanism, calibrate
     from ccl_jax.privacy._runs import for_run, steps_per_epoch, with_secret
     from ccl_jax.privacy._sampling import (
-        PrivateBatch,
         PrivateFeed,
         Sampler,
         with_noise_key,
@@ -30,12 +30,8 @@ if TYPE_CHECKING:
     # For other packages of this project.
     from ccl_jax.privacy._clipping import noisy_mean
     from ccl_jax.privacy._guarantee import (
-        EXACT_SUMS,
         EXAMPLE,
         GROUP,
-        INITIALIZED_FROM_DATA,
-        STORED_STATISTICS,
-        UNPROTECTED_START,
         Terms,
         after,
         not_private,
@@ -45,6 +41,13 @@ if TYPE_CHECKING:
         epsilon_if_all_collude,
         fewest_to_share,
         share_of_noise,
+    )
+    from ccl_jax.privacy._names import (
+        CENTRE,
+        EXACT_SUMS,
+        INITIALIZED_FROM_DATA,
+        STORED_STATISTICS,
+        UNPROTECTED_START,
     )
     from ccl_jax.privacy._patients import most_agents
     from ccl_jax.privacy._patients import notes as patient_notes
@@ -63,7 +66,8 @@ if TYPE_CHECKING:
         unmet_centring_requirement,
     )
     from ccl_jax.privacy._totals import Spending, Total, totals
+    from ccl_jax.privacy.statistics import CLASS_COUNTS, Releases
 
 __all__ = ["Mechanism", "PrivateBatch", "calibrate", "private_gradient", "with_secret"]
 
-lazy.attach(__name__)
+lazy.attach(__name__, optional=("_accounting", "_mechanism", "centring"))

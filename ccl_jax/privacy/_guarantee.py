@@ -5,20 +5,12 @@ import math
 from typing import Any, NamedTuple
 
 from ccl_jax.data.dataset import IMAGE
-from ccl_jax.privacy import _accounting
-from ccl_jax.privacy._mechanism import Mechanism, assumption, epsilon_if_all_collude
+from ccl_jax.privacy import _accounting, _mechanism
+from ccl_jax.privacy._names import UNPROTECTED_START
 from ccl_jax.privacy._settings import LARGEST_EPSILON
 
 EXAMPLE, GROUP = "example", "group of training examples"
 
-# Reasons why a model that was trained with DP-SGD is not private.
-EXACT_SUMS = "its preprocessing uses exact statistics from sum_over_sites"
-STORED_STATISTICS = "its model contains the exact statistics of its preprocessing"
-INITIALIZED_FROM_DATA = "its initial parameters depend on a training example"
-UNPROTECTED_START = (
-    "training started from a model without a guarantee for the same unit. The numbers hold only for "
-    "data on which that model was not trained"
-)
 _SEEDED = "its noise is derived from the seed"
 
 
@@ -70,7 +62,7 @@ class Terms(NamedTuple):
         return cls(GROUP if protects_groups else EXAMPLE, fix, remarks, **others)
 
 
-def guarantee(mechanism: Mechanism, budget: float, terms: Terms) -> Guarantee:
+def guarantee(mechanism: "_mechanism.Mechanism", budget: float, terms: Terms) -> Guarantee:
     """Computes the guarantee of a run, whose mechanism was calibrated for the epsilon `budget`."""
     unit, fix_for_copies, remarks, copies, agents, *_ = terms
     # Agents sample and add noise independently, so their steps compose like those of one agent.
@@ -79,7 +71,7 @@ def guarantee(mechanism: Mechanism, budget: float, terms: Terms) -> Guarantee:
     composed = dataclasses.replace(
         mechanism, steps=steps, centring_steps=0, statistics_noise=statistics
     )
-    epsilon, causes = budget, [assumption(mechanism)]
+    epsilon, causes = budget, [_mechanism.assumption(mechanism)]
     if agents > 1 and composed.epsilon() > budget:
         epsilon = _rounded_up(composed.epsilon())
         causes.append(
@@ -95,7 +87,7 @@ def guarantee(mechanism: Mechanism, budget: float, terms: Terms) -> Guarantee:
             return not_private(stated, f"{repeated}. {fix_for_copies.removesuffix('.')}")
         epsilon = _rounded_up(of_copies)
         causes.append(f"This exceeds the requested {budget:g} because {repeated}. {fix_for_copies}")
-    worst = epsilon_if_all_collude(mechanism, copies)
+    worst = _mechanism.epsilon_if_all_collude(mechanism, copies)
     # Both are upper bounds, and the one for all sites is computed differently.
     worst = worst and max(worst, epsilon)
     return _stated(mechanism.secret, epsilon, mechanism.delta, unit, *causes, *remarks, worst=worst)

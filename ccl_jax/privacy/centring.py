@@ -18,13 +18,11 @@ import numpy as np
 from ccl_jax._core.randomness import Stream, generator
 from ccl_jax.models.finetuning import HEAD
 from ccl_jax.privacy import _noise
+from ccl_jax.privacy._batch import PrivateBatch
 from ccl_jax.privacy._mechanism import Mechanism
-from ccl_jax.privacy._sampling import PrivateBatch
+from ccl_jax.privacy._names import CENTRE
 
 PyTree = Any
-
-CENTRE = "centre"
-"""The entry of `TrainState.kept` that holds m, `[agents, features]`."""
 
 # Features are clipped to this root mean square, which is about that of DINOv2's features.
 _LARGEST_RMS = 2.0

@@ -38,4 +38,4 @@ __all__ = [
     "train_seeds",
 ]
 
-lazy.attach(__name__)
+lazy.attach(__name__, optional=("_budget", "loading", "personal", "pool", "warm_start"))

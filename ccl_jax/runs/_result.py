@@ -6,8 +6,8 @@ from typing import Any
 
 import jax
 
+from ccl_jax.runs import loading
 from ccl_jax.runs.loaded_run import LoadedRun
-from ccl_jax.runs.loading import with_personal_models
 from ccl_jax.runs.reporting.personal import ENTRY
 from ccl_jax.training.progress import Row
 
@@ -68,7 +68,7 @@ class TrainResult(dict[str, Any]):
         """The personal models."""
         if ENTRY not in self:
             raise ValueError("The run has no personal models. Train it with personalize=True.")
-        return with_personal_models(self.run, self._personal_params)
+        return loading.with_personal_models(self.run, self._personal_params)
 
     @property
     def params(self) -> PyTree:

@@ -242,7 +242,7 @@ def check_method(config: Config) -> None:
     outline_step(config)
 
 
-def outline_step(config: Config) -> tuple[Objective, list[secure_sums.Obstacle]]:
+def outline_step(config: Config) -> tuple[Objective, list["secure_sums.Obstacle"]]:
     """Returns a run's objective, and the settings with which real sites cannot use secure sums."""
     network, objective = preparation.outline(config, adapters.of(config).loss_of(config))
     method, gossips_statistics = algorithms.get(config.algorithm), config.gossip_batch_stats

@@ -31,7 +31,7 @@ from ccl_jax.runs.trackers import Trackers
 from ccl_jax.training import TrainState, evaluation, initial_state, loop, programs, stacks
 from ccl_jax.training.divergence import Diverged
 from ccl_jax.training.final_gossip import MOST_ROUNDS, make_gossip
-from ccl_jax.training.library.evaluation import weights_in_use
+from ccl_jax.training.library.parameters import weights_in_use
 from ccl_jax.training.merge import Merge, make_merge
 from ccl_jax.training.progress import LAST_EPOCHS, Progress, Row
 from ccl_jax.training.scorer import Variables

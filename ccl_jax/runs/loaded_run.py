@@ -4,19 +4,21 @@ import abc
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import jax
 import numpy as np
 
 from ccl_jax.data.dataset import DatasetInfo
-from ccl_jax.privacy import Guarantee
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.storage import unsaved
-from ccl_jax.training.library.functions import consensus
+from ccl_jax.training.library import functions
 from ccl_jax.training.library.parameters import Layout
 from ccl_jax.training.progress import Row
 from ccl_jax.training.scorer import Variables
+
+if TYPE_CHECKING:
+    from ccl_jax.privacy import Guarantee
 
 PyTree = Any
 
@@ -129,7 +131,7 @@ class LoadedRun:
     consensus: dict[str, PyTree]
     site: int | None = None
     has_consensus: bool = True
-    privacy: Guarantee | None = None
+    privacy: "Guarantee | None" = None
     is_personal: bool = False
 
     @classmethod
@@ -141,7 +143,7 @@ class LoadedRun:
         step: int,
         row: Row | None,
         trained: Variables,
-        privacy: Guarantee | None,
+        privacy: "Guarantee | None",
     ) -> "LoadedRun":
         """Returns the run with these trained variables `[agents, ...]`, and its frozen parameters.
 
@@ -150,7 +152,7 @@ class LoadedRun:
         layout, frozen = predictor.layout, predictor.frozen
         with jax.enable_x64(False):
             agents = jax.device_put(predictor.join(*trained))
-            mean = jax.jit(consensus)(agents)
+            mean = jax.jit(functions.consensus)(agents)
             views = jax.tree.map(lambda x: np.broadcast_to(x, (config.agents, *x.shape)), frozen)
             agents["params"] = layout.complete(agents["params"], views)
             mean["params"] = layout.complete(mean["params"], frozen)

@@ -5,7 +5,7 @@ import dataclasses
 import types
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias
 
 import jax
 import numpy as np
@@ -16,17 +16,19 @@ from ccl_jax.data import partition
 from ccl_jax.data.examples import Examples, Reader
 from ccl_jax.data.feeds import Feed
 from ccl_jax.data.partition import Partition
-from ccl_jax.privacy.statistics import Releases
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.inputs import Inputs
 from ccl_jax.runs.loaded_run import Predictor
 from ccl_jax.runs.storage.directory import RunDirectory
-from ccl_jax.runs.warm_start import EarlierModel
 from ccl_jax.training import FunctionalModel
 from ccl_jax.training.custom_loss import LossFn
 from ccl_jax.training.metrics import Metric
 from ccl_jax.training.progress import Row
 from ccl_jax.training.scorer import Variables
+
+if TYPE_CHECKING:
+    from ccl_jax.privacy import Releases
+    from ccl_jax.runs.warm_start import EarlierModel
 
 PyTree = Any
 
@@ -48,9 +50,9 @@ class Request(NamedTuple):
     config: Config
     directory: RunDirectory
     module: Any = None
-    read_earlier: Callable[[str], EarlierModel] | None = None
+    read_earlier: Callable[[str], "EarlierModel"] | None = None
 
-    def earlier(self) -> EarlierModel:
+    def earlier(self) -> "EarlierModel":
         """Returns the model from which the run starts."""
         assert self.read_earlier is not None and self.config.init_from is not None
         return self.read_earlier(self.config.init_from)
@@ -147,7 +149,7 @@ class Problem(abc.ABC):
     model: Any
     steps_per_epoch: int | None = None
     repeats_last_batch: bool = False
-    releases: Releases | None = None
+    releases: "Releases | None" = None
 
     # Before any data are read.
 
@@ -226,7 +228,7 @@ class Problem(abc.ABC):
         """Returns the `Examples.copies` of the training examples."""
 
     @abc.abstractmethod
-    def privacy_terms(self, config: Config, data: Data) -> privacy.Terms:
+    def privacy_terms(self, config: Config, data: Data) -> "privacy.Terms":
         """Returns the words of a private run's statement. The trainer counts copies and agents."""
 
     # The model.

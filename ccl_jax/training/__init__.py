@@ -19,23 +19,26 @@ default_rate                                  the gossip rate for a graph and a 
 divergence, known_problems                    explanations of failures, and warnings
 """
 
-from ccl_jax._core import lazy
-from ccl_jax.training.divergence import skip_non_finite
-from ccl_jax.training.gradient import make_loss_fn
-from ccl_jax.training.initial_state import init_state
-from ccl_jax.training.objective import Objective
-from ccl_jax.training.state import TrainState
-from ccl_jax.training.step import make_step
-from ccl_jax.training.step_metrics import StepMetrics
+from typing import TYPE_CHECKING
 
-# isort: split
-# For other packages of this project.
-from ccl_jax.training._model import (
-    FunctionalModel,
-    as_functional,
-)
+from ccl_jax._core import lazy
+
+if TYPE_CHECKING:
+    from ccl_jax.training.divergence import skip_non_finite
+    from ccl_jax.training.gradient import make_loss_fn
+    from ccl_jax.training.initial_state import init_state
+    from ccl_jax.training.objective import Objective
+    from ccl_jax.training.state import TrainState
+    from ccl_jax.training.step import make_step
+    from ccl_jax.training.step_metrics import StepMetrics
+
+    # isort: split
+    # For other packages of this project.
+    from ccl_jax.training._model import FunctionalModel, as_functional
 
 __all__ = ["Objective", "StepMetrics", "TrainState", "init_state"]
 
-
-lazy.attach(__name__)
+lazy.attach(
+    __name__,
+    optional=("delegation", "gradient_noise", "private_step", "ridge", "scorer", "secure_sums"),
+)

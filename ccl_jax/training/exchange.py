@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ccl_jax import trees
+from ccl_jax import algorithms, trees
 from ccl_jax._core.batch import Batch
-from ccl_jax.algorithms import Algorithm, ExactUpdate, contracts, trace_matrix_axes
+from ccl_jax.algorithms import Algorithm, ExactUpdate, contracts
 from ccl_jax.losses import needs
 from ccl_jax.network import Message, Network, Round
 from ccl_jax.network.round import StepInputs
-from ccl_jax.privacy.centring import CENTRE
+from ccl_jax.privacy import CENTRE
 from ccl_jax.training import custom_loss, example_weights
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.microbatches import microbatched_forward
@@ -141,7 +141,7 @@ def mixes_statistics(gossip_batch_stats: bool, algorithm: Algorithm, network: Ne
 
 def lazy_matrix_axes(model: FunctionalModel, *arguments: PyTree) -> Callable[[], Any]:
     """Only matrix optimizers call the result, so other algorithms do not pay for another trace."""
-    return functools.cache(lambda: trace_matrix_axes(model.train, *arguments))
+    return functools.cache(lambda: algorithms.trace_matrix_axes(model.train, *arguments))
 
 
 def forward_for_losses(model: FunctionalModel, objective: Objective) -> Callable[..., Any]:

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import algorithms
-from ccl_jax.algorithms import Algorithm, Capabilities, tree_all_reduce
+from ccl_jax.algorithms import Algorithm, Capabilities
 from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
@@ -90,8 +90,11 @@ class Choices:
             return {}
         method = algorithms.get(self.algorithm)
         settings = {**method.hyperparameters, **method.fixed, **self.hyperparameters}
-        own = tree_all_reduce.OWN_OPTIMIZERS if self.algorithm == tree_all_reduce.NAME else {}
-        return algorithms.optimizer_defaults(settings.get("optimizer"), **own) | settings
+        if not isinstance(settings.get("optimizer"), str):
+            return settings
+        is_along_tree = self.algorithm == "tree-all-reduce"
+        own = algorithms.tree_all_reduce.OWN_OPTIMIZERS if is_along_tree else {}
+        return algorithms.optimizer_defaults(settings["optimizer"], **own) | settings
 
     @property
     def is_adaptive(self) -> bool:
@@ -198,7 +201,7 @@ def _idle_faults(choices: Choices) -> Iterator[str]:
 
 
 def _adjusted_exact_averages(choices: Choices) -> Iterator[str]:
-    if choices.logit_adjustment and choices.algorithm in (tree_all_reduce.NAME, "all-reduce"):
+    if choices.logit_adjustment and choices.algorithm in ("tree-all-reduce", "all-reduce"):
         yield (
             "--logit_adjustment is meant for gossip. With exact averages, the agents do not drift "
             "apart, and it can suppress a class that only a small agent holds. Remove it, or check "

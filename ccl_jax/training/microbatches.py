@@ -39,7 +39,7 @@ def count_parts(
     params: PyTree,
     model_state: PyTree,
     batch: Batch,
-    key: jax.Array | None,
+    key: Any,
 ) -> int:
     """Returns the number of microbatches over which one agent's gradient is accumulated.
 

@@ -2,18 +2,20 @@
 
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jax
 import jax.numpy as jnp
 
-from ccl_jax import losses
+from ccl_jax import losses, privacy
 from ccl_jax._core import ranges
 from ccl_jax._core.names import look_up
 from ccl_jax._core.settings import METHOD, check, in_group, listed
 from ccl_jax.algorithms import Method
 from ccl_jax.network import Network
-from ccl_jax.privacy import Mechanism, check_objective
+
+if TYPE_CHECKING:
+    from ccl_jax.privacy import Mechanism
 
 # The losses of the paper, which have settings of their own.
 LAMBDAS = {"model_variant": "lambda_m", "data_variant": "lambda_d"}
@@ -100,7 +102,7 @@ class Objective(LossSettings, _Classes):
     loss_options: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict)
     local_steps: int = 1
     class_weights: tuple[float, ...] = dataclasses.field(default=(), kw_only=True)
-    privacy: Mechanism | None = dataclasses.field(default=None, kw_only=True)
+    privacy: "Mechanism | None" = dataclasses.field(default=None, kw_only=True)
     loss_fn: Callable[..., Any] | None = dataclasses.field(default=None, kw_only=True)
     microbatch_size: int | None = dataclasses.field(default=None, kw_only=True)
 
@@ -149,7 +151,7 @@ class Objective(LossSettings, _Classes):
                 "or with privacy, which splits the batch itself. Remove microbatch_size."
             )
         if self.privacy is not None:
-            check_objective(self.weights, self.sam_rho, self.measure, self.logit_adjustment)
+            privacy.check_objective(self.weights, self.sam_rho, self.measure, self.logit_adjustment)
 
     def check_cross_neighbors(self) -> None:
         """Raises ValueError if `cross_neighbors` would scale a loss by an unknown factor."""

@@ -7,12 +7,12 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ccl_jax import losses, lowering
+from ccl_jax import losses, lowering, privacy
 from ccl_jax._core.batch import Batch
 from ccl_jax.algorithms import Algorithm
 from ccl_jax.losses import needs
 from ccl_jax.network import Network
-from ccl_jax.privacy import BATCH_NORM, PrivateBatch, centring, noisy_mean
+from ccl_jax.privacy import PrivateBatch, centring
 from ccl_jax.training import custom_loss
 from ccl_jax.training._model import FunctionalModel
 from ccl_jax.training.gradient import Seen, make_loss_fn
@@ -31,10 +31,8 @@ def check_algorithm(algorithm: Algorithm) -> None:
         )
 
 
-def protect(model: FunctionalModel, algorithm: Algorithm, objective: Objective) -> FunctionalModel:
-    """With privacy, checks the algorithm, and makes the cross-features of examples independent."""
-    if objective.privacy is None:
-        return model
+def protect(model: FunctionalModel, algorithm: Algorithm) -> FunctionalModel:
+    """Checks the algorithm, and makes the cross-features of examples independent."""
     check_algorithm(algorithm)
 
     def evaluate(params: PyTree, model_state: PyTree, inputs: PyTree) -> Any:
@@ -47,14 +45,13 @@ def protect(model: FunctionalModel, algorithm: Algorithm, objective: Objective) 
     return dataclasses.replace(model, evaluate=evaluate)
 
 
-def group_size(objective: Objective, agents_at_once: int | None) -> int | None:
+def group_size(agents_at_once: int | None) -> int | None:
     """Returns the largest number of agents whose models a device may compute at once.
 
     The agents of a group share convolutions on a TPU. One non-finite example would change the
     gradients of all of them, which the privacy guarantee does not cover.
     """
-    must_isolate = objective.privacy is not None and lowering.platform() == "tpu"
-    return 1 if must_isolate else agents_at_once
+    return 1 if lowering.platform() == "tpu" else agents_at_once
 
 
 def make_gradient_fn(
@@ -88,7 +85,7 @@ def make_gradient_fn(
         targets = {name: _by_example(value, size) for name, value in received.items()}
         examples = (batch.inputs, batch.labels, targets, jax.random.split(key, size))
         bounds = mechanism.clip * _relative_weights(objective, batch)
-        grads, (cross_entropies, parts, correct, metrics) = noisy_mean(
+        grads, (cross_entropies, parts, correct, metrics) = privacy.noisy_mean(
             jax.grad(example_loss, has_aux=True),
             mechanism,
             params,
@@ -157,7 +154,7 @@ def _check_unchanged(before: PyTree, after: PyTree) -> None:
     """Raises ValueError if the traced forward pass has updated the model's state."""
     pairs = zip(jax.tree.leaves(before), jax.tree.leaves(after), strict=True)
     if any(old is not new for old, new in pairs):
-        raise ValueError(BATCH_NORM)
+        raise ValueError(privacy.BATCH_NORM)
 
 
 def _hide_non_finite(loss: jax.Array, params: PyTree) -> jax.Array:

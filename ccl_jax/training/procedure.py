@@ -10,13 +10,12 @@ from typing import Any, TypeAlias
 import optax
 
 from ccl_jax import algorithms
-from ccl_jax.algorithms import Algorithm, Method, capabilities, contracts, optimizers
+from ccl_jax.algorithms import Algorithm, Method, capabilities, contracts
 from ccl_jax.algorithms.base import Created
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.losses import needs
-from ccl_jax.network import Faults, Network, events
+from ccl_jax.network import Faults, Network, events, low_bit
 from ccl_jax.network.compression import make as make_compressor
-from ccl_jax.network.low_bit import Codec
 from ccl_jax.training import default_rate, known_problems, private_step, secure_sums
 from ccl_jax.training.known_problems import Choices
 from ccl_jax.training.objective import Objective
@@ -50,7 +49,7 @@ class Procedure:
     gossip_batch_stats: bool
     seed: int
 
-    def obstacles_to_masks(self) -> list[secure_sums.Obstacle]:
+    def obstacles_to_masks(self) -> list["secure_sums.Obstacle"]:
         """Returns the arguments with which real sites cannot use secure sums."""
         return secure_sums.obstacles_of_step(
             self.method, self.network, self.objective, self.gossip_batch_stats
@@ -163,7 +162,7 @@ def build_algorithm(algorithm: Any, options: Mapping[str, Any]) -> Algorithm:
         return algorithm
     gossip_rate = options.get("gossip_rate", 1.0)
     contracts.check_value("the Optax optimizer", "gossip_rate", gossip_rate, 1.0)
-    return optimizers._from_transformation(algorithm, gossip_rate)
+    return algorithms.optimizers._from_transformation(algorithm, gossip_rate)
 
 
 def assemble(
@@ -236,7 +235,8 @@ def assemble(
         if gossip_batch_stats:
             capabilities.check_mixed_statistics(method)
         objective.check_method(method, hyperparameters)
-    if isinstance(network.compressor, Codec) and needs.foreign(objective.needs):
+    is_low_bit = network.compressor and isinstance(network.compressor, low_bit.Codec)
+    if is_low_bit and needs.foreign(objective.needs):
         raise ValueError(
             "int4 and int2 do not compress the models that feature losses receive. Remove the feature "
             "losses, or use --compression=int8."

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ccl_jax import losses
-from ccl_jax.network import Clock, Traffic
+from ccl_jax import losses, network
+from ccl_jax.network import Traffic
 from ccl_jax.training.step_metrics import StepMetrics
 
 Row = dict[str, Any]
@@ -156,7 +156,7 @@ class Progress(NamedTuple):
     rows: tuple[Row, ...] = ()
     unreadable: tuple[int, ...] = ()
     communication_rounds: int | None = 0
-    clock: Clock | None = None
+    clock: "network.Clock | None" = None
     samples: tuple[int, ...] = ()
 
     def after_step(self, metrics: StepMetrics, seconds: float) -> "Progress":
@@ -182,7 +182,7 @@ class Progress(NamedTuple):
         rounds = None
         if self.communication_rounds is not None and traffic.rounds is not None:
             rounds = self.communication_rounds + int(traffic.rounds.max())
-        clock = None if traffic.timeline is None else (self.clock or Clock()).after(traffic)
+        clock = None if traffic.timeline is None else (self.clock or network.Clock()).after(traffic)
         return self._replace(
             bytes_sent=tuple(sent.tolist()), communication_rounds=rounds, clock=clock
         )
@@ -249,6 +249,6 @@ class Progress(NamedTuple):
                 "rows": tuple(value["rows"]),
                 "unreadable": tuple(value.get("unreadable", ())),
                 "samples": tuple(value.get("samples", ())),
-                "clock": value.get("clock") and Clock.from_json(value["clock"]),
+                "clock": value.get("clock") and network.Clock.from_json(value["clock"]),
             }
         )

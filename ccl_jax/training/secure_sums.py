@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ccl_jax.algorithms import Method, tree_all_reduce
+from ccl_jax import algorithms
+from ccl_jax.algorithms import Method
 from ccl_jax.network import Network
 from ccl_jax.training.objective import Objective
 
@@ -46,7 +47,7 @@ def obstacles_of_step(
     obstacles = [Obstacle(name, f"remove {name}") for name, is_set in options.items() if is_set]
     if objective.weights:
         obstacles.append(Obstacle("CCL or another feature loss", "remove the feature losses"))
-    if method is None or method.build is not tree_all_reduce.tree_all_reduce:
+    if method is None or method.build is not algorithms.tree_all_reduce.tree_all_reduce:
         cause = "this algorithm" if method is None else f"the algorithm {method.name}"
         fix = "use the algorithm tree-all-reduce or the recommended preset"
         obstacles.insert(0, Obstacle(cause, fix))

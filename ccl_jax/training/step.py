@@ -59,7 +59,9 @@ def make_step(
         algorithm cannot be made private.
     """
     objective = objective.on(network)
-    model = private_step.protect(as_functional(model), algorithm, objective)
+    model, is_private = as_functional(model), objective.privacy is not None
+    if is_private:
+        model = private_step.protect(model, algorithm)
     with_statistics = mixes_statistics(gossip_batch_stats, algorithm, network)
     algorithm = base.clip(algorithm, objective.clip_norm)
     gradients = make_gradients(model, algorithm, network, objective)
@@ -85,7 +87,8 @@ def make_step(
         return new_state, report(local, updated, comm, lr)
 
     def step_in_groups(state: TrainState, batch: Batch) -> tuple[TrainState, StepMetrics]:
-        with lowering.in_groups(private_step.group_size(objective, agents_at_once)):
+        group_size = private_step.group_size(agents_at_once) if is_private else agents_at_once
+        with lowering.in_groups(group_size):
             allocator.tune(model, network, state, batch)
             return step(state, batch)
 

@@ -141,7 +141,7 @@ def _is_removed(inherited: Value, layer: Layer, algorithm: str | None) -> bool:
 
 def _names_optimizer_without_momentum(layer: Layer) -> bool:
     entries = dict(text.partition("=")[::2] for text in layer.settings.get("hparam", ()))
-    options = algorithms.optimizer_defaults(entries.get("optimizer"))
+    options = algorithms.optimizer_defaults(entries["optimizer"]) if "optimizer" in entries else {}
     return bool(options) and "momentum" not in options
 
 

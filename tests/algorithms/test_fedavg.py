@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import types
 from pathlib import Path
 
 import jax
@@ -12,6 +13,7 @@ import pytest
 import ccl_jax
 from ccl_jax import algorithms, graphs, tasks
 from ccl_jax.network import Network
+from ccl_jax.runs.preparation import known_problems
 
 pytestmark = pytest.mark.filterwarnings("ignore:Batch norm uses the statistics")
 
@@ -350,3 +352,11 @@ def test_flambys_result_on_the_heart_data_is_reproduced():
     standard_error = 0.028 * np.sqrt(1 / 5 + 1 / len(results))
     accuracy = np.mean([result["own_accuracy_mean"] for result in results])
     assert accuracy == pytest.approx(0.685, abs=3 * standard_error)
+
+
+def test_the_warning_about_moon_names_every_option_that_causes_it(config):
+    settings = {"hparam": ("proximal=0.01",), "feature_loss": ("moon:1",), "local_steps": 2}
+    run = ccl_jax.prepare(config.replace(**settings))
+    state = types.SimpleNamespace(algorithm=types.SimpleNamespace(server=None))
+    (warning,) = [x for x in known_problems.of_state(run, state) if "MOON" in x]
+    assert "weighting, clients_per_round, client_fraction and proximal" in warning

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from ccl_jax.data import heterogeneity, partition
 from ccl_jax.data.dataset import Dataset
+from ccl_jax.data.settings import noise_rates
 
 LABELS = np.arange(400, dtype=np.int32) % 5
 
@@ -94,11 +95,11 @@ def test_label_noise_has_the_asked_rate_and_never_the_true_class():
 
 
 def test_noise_rates():
-    np.testing.assert_allclose(heterogeneity.noise_rates("0.1", 3), [0.1, 0.1, 0.1])
-    np.testing.assert_allclose(heterogeneity.noise_rates("0:0.4", 3), [0, 0.2, 0.4])
+    np.testing.assert_allclose(noise_rates("0.1", 3), [0.1, 0.1, 0.1])
+    np.testing.assert_allclose(noise_rates("0:0.4", 3), [0, 0.2, 0.4])
     for text in ("", "much", "1.5", "0:2", "nan", "0.1:0.2:0.3"):
         with pytest.raises(ValueError, match="--label_noise has the invalid value"):
-            heterogeneity.noise_rates(text, 3)
+            noise_rates(text, 3)
     with pytest.raises(ValueError, match="2 classes"):
         heterogeneity.label_noise(LABELS * 0, partition.iid(LABELS, 1, 0), [0.1], 1, 0)
 

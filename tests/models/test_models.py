@@ -224,8 +224,7 @@ def test_of_images_that_are_too_small_it_is_said_which_models_read_them():
     assert "digits-cnn" in fitting and "lenet5" not in fitting
 
 
-def test_a_registered_model_has_a_name_that_no_other_has(monkeypatch):
-    monkeypatch.setattr(models, "MODELS", dict(models.MODELS))
+def test_a_registered_model_has_a_name_that_no_other_has(registries):
     assert models.register("one-layer")(OneLayer) is OneLayer
     assert models.MODELS["one-layer"] is OneLayer
     with pytest.raises(ValueError, match="vgg11"):

@@ -9,7 +9,7 @@ import pytest
 
 import ccl_jax
 from ccl_jax.data import datasets
-from ccl_jax.models import pretrained
+from ccl_jax.models import finetuning, pretrained
 from experiments import extensions
 from tests.support import tiny_main
 
@@ -107,7 +107,7 @@ def test_a_wrong_one_is_one_line(old, new, flags, message, mine, tmp_path, capsy
 
 def test_networks_see_as_many_channels_as_they_have_means():
     grey, coloured = jnp.full((1, 2, 2, 1), 0.5), jnp.full((1, 2, 2, 3), jnp.array([0.0, 0.5, 1.0]))
-    of_grey, of_colours = (pretrained.Pixels(2, (0.5,) * n, (1.0,) * n) for n in (1, 3))
+    of_grey, of_colours = (finetuning.Pixels(2, (0.5,) * n, (1.0,) * n) for n in (1, 3))
     assert of_grey.prepare(grey).shape == (1, 2, 2, 1)
     assert of_colours.prepare(grey).shape == (1, 2, 2, 3)
     np.testing.assert_array_equal(of_grey.prepare(coloured), np.zeros((1, 2, 2, 1)))

@@ -51,7 +51,7 @@ class NnxNet(nnx.Module):
 @pytest.fixture(autouse=True)
 def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(models, "MODELS", models.MODELS | {"linen-net": LinenNet})
+    monkeypatch.setitem(models.MODELS, "linen-net", LinenNet)
 
 
 def assert_equal_trees(one, other):

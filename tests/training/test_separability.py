@@ -9,7 +9,7 @@ from flax import linen as nn
 import ccl_jax
 from ccl_jax._core import jaxprs
 from ccl_jax._core.separability import is_separable
-from ccl_jax.training import gradient
+from ccl_jax.devices import memory
 
 X = np.random.default_rng(0).normal(size=(16, 4, 4, 2)).astype(np.float32)
 TABLE = jnp.arange(64.0).reshape(32, 2)
@@ -91,8 +91,8 @@ def centred_error(outputs, targets, mask):
 
 @pytest.mark.parametrize("loss_fn, loops", [(squared_error, 2), (centred_error, 1)])
 def test_a_step_splits_only_what_gives_the_gradient_of_the_whole_batch(loss_fn, loops, monkeypatch):
-    monkeypatch.setattr(gradient.memory, "LARGE", 0)
-    monkeypatch.setattr(gradient.memory, "keep_freed", lambda: None)
+    monkeypatch.setattr(memory, "LARGE", 0)
+    monkeypatch.setattr(memory, "keep_freed", lambda: None)
 
     def model(w, x):
         return jnp.tanh(x * w).sum(axis=(1, 2, 3))
@@ -122,8 +122,8 @@ class Centred(nn.Module):
 
 @pytest.mark.parametrize("in_training, loops", [(False, 2), (True, 1)])
 def test_a_module_with_statistics_of_its_batch_is_not_split(in_training, loops, monkeypatch):
-    monkeypatch.setattr(gradient.memory, "LARGE", 0)
-    monkeypatch.setattr(gradient.memory, "keep_freed", lambda: None)
+    monkeypatch.setattr(memory, "LARGE", 0)
+    monkeypatch.setattr(memory, "keep_freed", lambda: None)
     module = Centred(in_training)
     model, params, model_state = ccl_jax.from_linen(module, module.init(jax.random.key(0), X))
     init, step = ccl_jax.make_train_step(model, ccl_jax.graphs.make("ring", 3), learning_rate=0.1)

@@ -9,4 +9,9 @@ file_names, spelling   the handling of names that all readers share
 linking, measuring     the groups of images, and the constants that normalise them
 """
 
-from ccl_jax.data.sets import digits, elpv, hub, own, photographs, published
+from ccl_jax._core import lazy
+
+# First, because the sources import these modules.
+lazy.attach(__name__, optional=("folders", "spelling", "tfds"))
+
+from ccl_jax.data.sets import digits, elpv, hub, own, photographs, published  # noqa: E402

@@ -14,16 +14,15 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ccl_jax.data import images
 from ccl_jax.data.dataset import Dataset
 from ccl_jax.data.fetch import Download, File, sha256
-from ccl_jax.data.images import in_memory
 from ccl_jax.data.registry import FilesMissing, Request, TfdsName, register
-from ccl_jax.data.sets import folders, own
+from ccl_jax.data.sets import folders, own, tfds
 from ccl_jax.data.sets.file_names import nearest
 from ccl_jax.data.sets.formats import archives, npz, tables
-from ccl_jax.data.sets.formats.arrays import Arrays
+from ccl_jax.data.sets.formats.contents import Arrays
 from ccl_jax.data.sets.formats.label_advice import MissingLabelsError, with_advice
-from ccl_jax.data.sets.tfds import prepared
 from ccl_jax.data.splits import describe_by_class
 
 
@@ -99,8 +98,8 @@ class Published:
                     # By the numbers of their files, so that a seed gives the same split.
                     files = np.arange(self.sizes[0]).reshape(len(edition.parts), -1)
                     order = files[np.argsort(edition.parts)].ravel()
-                    images, labels = found.train_images[order], found.train_labels[order]
-                    found = found._replace(train_images=images, train_labels=labels)
+                    pixels, labels = found.train_images[order], found.train_labels[order]
+                    found = found._replace(train_images=pixels, train_labels=labels)
                 notes += [f"{place}: {edition.note}"] if edition.note else []
         # Decoded images have three equal channels.
         grey = slice(1 if self.shape[2] == 1 else None)
@@ -190,7 +189,7 @@ class Published:
                 f"and {original[1]}. Pass one copy as --data_dir."
             )
         place = next(iter(original), place)
-        if place.is_file() and place.suffix != ".npz" and not tables.is_table(place):
+        if place.is_file() and (original or not _holds_arrays(place)):
             if verify:
                 self._check(place)
             inside = dataclasses.replace(request, verify_checksums=False)
@@ -203,8 +202,8 @@ class Published:
             parts = ([files[name] for name in names] for names in (self.train, self.test))
             train, test = (self.read(paths, self.shape, len(self.class_names)) for paths in parts)
             return Arrays(*train, *test, self.class_names)
-        if found := prepared(dataclasses.replace(request, data_dir=place)):
-            return Arrays(*in_memory(found[0]), *in_memory(found[1]), found[2])
+        if found := tfds.prepared(dataclasses.replace(request, data_dir=place)):
+            return Arrays(*images.in_memory(found[0]), *images.in_memory(found[1]), found[2])
         if request.searched:  # Whatever else lies there can be another set of the same shape.
             raise FilesMissing(self._lacking(f"{place} does not contain the dataset"))
         other = self._read_other(place, request)
@@ -236,8 +235,8 @@ class Published:
             cause = None if isinstance(error, folders.NothingSaid) else error
             raise self._nothing(place, cause) from cause
         return Arrays(
-            *in_memory(listed.train),
-            *in_memory(listed.test),
+            *images.in_memory(listed.train),
+            *images.in_memory(listed.test),
             listed.class_names,
             divided=not listed.test.drawn,
             tests_on_validation=bool(listed.manifest and listed.manifest.tests_on_validation),
@@ -313,6 +312,11 @@ def declare(published: Published) -> Published:
         download=published.download,
     )(published.load)
     return published
+
+
+def _holds_arrays(file: pathlib.Path) -> bool:
+    """Whether a file is read directly, and not unpacked as an archive."""
+    return file.suffix == ".npz" or tables.is_table(file)
 
 
 def _published_name(path: pathlib.Path) -> str:

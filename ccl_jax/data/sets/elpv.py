@@ -13,8 +13,8 @@ import shutil
 import numpy as np
 
 from ccl_jax._core.randomness import Stream, generator
+from ccl_jax.data import images
 from ccl_jax.data.dataset import Dataset
-from ccl_jax.data.images import in_memory
 from ccl_jax.data.registry import Request, register
 from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.measuring import with_own_constants
@@ -57,8 +57,8 @@ def _load(request: Request, modules: np.ndarray, is_test: np.ndarray) -> Dataset
     """Reads the cells; `modules [n]` and `is_test [n]` are of all."""
     cells = _list_cells(request.name)
     labels = cells.labels
-    images, _ = in_memory(cells, request.image_size or 32)
-    split = (images[~is_test], labels[~is_test], images[is_test], labels[is_test])
+    pixels, _ = images.in_memory(cells, request.image_size or 32)
+    split = (pixels[~is_test], labels[~is_test], pixels[is_test], labels[is_test])
     half, names = (0.5,) * 3, _CLASS_NAMES
     dataset = Dataset(request.name, *split, 2, half, half, 255.0, names, users=modules[~is_test])
     return with_own_constants(dataset)

@@ -9,7 +9,7 @@ from ccl_jax.data.missing_values import MISSING_TEXTS
 from ccl_jax.data.registry import Request, register
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.formats import npz, tables
-from ccl_jax.data.sets.formats.arrays import Arrays
+from ccl_jax.data.sets.formats.contents import Arrays
 from ccl_jax.data.sets.formats.label_advice import MissingLabelsError, with_advice
 from ccl_jax.data.sets.measuring import with_own_constants
 from ccl_jax.data.splits import describe_by_class

@@ -6,16 +6,15 @@ import pathlib
 import re
 from collections.abc import Sequence
 
+from ccl_jax.data import images
 from ccl_jax.data.dataset import Dataset, ImageStore, StreamedDataset
 from ccl_jax.data.fetch import Download, File
 from ccl_jax.data.image_readers import describe_copies
-from ccl_jax.data.images import constant_notes, decode, in_memory, reading_notes
 from ccl_jax.data.registry import FilesMissing, Request, TfdsName, register
-from ccl_jax.data.sets import _imagenette, folders
+from ccl_jax.data.sets import _imagenette, folders, tfds
 from ccl_jax.data.sets.file_names import is_image
 from ccl_jax.data.sets.formats import tables
 from ccl_jax.data.sets.measuring import with_own_constants
-from ccl_jax.data.sets.tfds import Images, prepared
 
 AnyKind = Dataset | StreamedDataset
 
@@ -62,7 +61,7 @@ def load_imagenette(request: Request) -> AnyKind:
         )
     dataset = _make(request, train, test, tuple(_imagenette.CLASS_NAMES.values()))
     with contextlib.suppress(OSError, ValueError):  # A stream may have images that cannot be read.
-        have, shown = min(decode(train.read(0)).shape[:2]), dataset.image_shape[0]
+        have, shown = min(images.decode(train.read(0)).shape[:2]), dataset.image_shape[0]
         if have in (160, 320) and have < shown:  # One of the small versions.
             notes += (
                 f"{request.name}: images of {have} pixels are upscaled to {shown}. Higher "
@@ -153,7 +152,7 @@ def decode_folder(request: Request, found: "folders.Found") -> AnyKind:
         test_users=test.sites,
     )
     brightest = int(dataset.train_images.max()) if isinstance(dataset, Dataset) else 255
-    on_files = reading_notes(train.paths + test.paths, brightest)
+    on_files = images.reading_notes(train.paths + test.paths, brightest)
     notes += tuple(f"{request.data_dir}: {note}." for note in on_files)
     notes += manifest.account() if manifest else ()
     notes += tuple(f"{request.data_dir}: {note}." for note in _constant_notes(dataset, found))
@@ -163,19 +162,19 @@ def decode_folder(request: Request, found: "folders.Found") -> AnyKind:
 def _constant_notes(dataset: AnyKind, found: "folders.Found") -> tuple[str, ...]:
     paths = found.train.paths + found.test.paths
     if isinstance(dataset, Dataset):
-        return constant_notes(
+        return images.constant_notes(
             zip(paths, [*dataset.train_images, *dataset.test_images], strict=True)
         )
     sample = []
     for path in paths[:: max(1, len(paths) // _STREAMED_SAMPLE)]:
         with contextlib.suppress(OSError, ValueError):  # The stream reports unreadable images.
-            sample.append((path, decode(path.read_bytes(), dataset.stored_side)))
-    return constant_notes(sample, "sampled images")
+            sample.append((path, images.decode(path.read_bytes(), dataset.stored_side)))
+    return images.constant_notes(sample, "sampled images")
 
 
 def _image_files(
     request: Request, below: Sequence[str], remedy: str
-) -> tuple[Images, tuple[str, ...]]:
+) -> tuple["tfds.Images", tuple[str, ...]]:
     """The images of train/ and val/ in data_dir, or in a folder `below` it, or prepared by TFDS."""
     place = request.data_dir
     if place is None:
@@ -185,7 +184,7 @@ def _image_files(
     roots = [root for root in (place, *(place / b for b in below)) if (root / "train").is_dir()]
     if roots:
         return _with_published_split(request, roots[0])
-    if found := prepared(request):
+    if found := tfds.prepared(request):
         return found, ()
     # Beside images, or a file given in place of a folder, none is downloaded.
     doubtful = not place.is_dir() or any(map(is_image, place.glob("*/*")))
@@ -194,7 +193,9 @@ def _image_files(
     )
 
 
-def _with_published_split(request: Request, root: pathlib.Path) -> tuple[Images, tuple[str, ...]]:
+def _with_published_split(
+    request: Request, root: pathlib.Path
+) -> tuple["tfds.Images", tuple[str, ...]]:
     """Accuracies on held-out training images would be mistaken for those on the published split."""
     _check_unpacked(request, root)
     found = folders.find_published(root, folders.FOLDERS)
@@ -233,7 +234,10 @@ def _make(request: Request, train: ImageStore, test: ImageStore, names: Sequence
     constants = (IMAGENET_MEAN, IMAGENET_STD, 255.0, tuple(names))
     if not _is_streamed(request):
         side, round_down = request.image_size or 32, request.round_crop_down
-        arrays = (*in_memory(train, side, round_down), *in_memory(test, side, round_down))
+        arrays = (
+            *images.in_memory(train, side, round_down),
+            *images.in_memory(test, side, round_down),
+        )
         return Dataset(request.name, *arrays, len(names), *constants, round_crop_down=round_down)
     side = request.image_size or 224
     # The custom for ImageNet: resize to 256 where the model sees 224.

@@ -5,9 +5,17 @@ convolution. `with_lean_loops` and `with_fast_gradients` improve the rest of the
 `ccl_jax.models.plain_layers` switches back to plain `jax.lax`.
 """
 
-from ccl_jax.models.kernels.convolution import convolve
-from ccl_jax.models.kernels.replacement import (
-    with_fast_gradients,
-    with_lean_loops,
-    with_own_convolutions,
-)
+from typing import TYPE_CHECKING
+
+from ccl_jax._core import lazy
+
+if TYPE_CHECKING:
+    from ccl_jax.models.kernels.convolution import convolve
+    from ccl_jax.models.kernels.replacement import (
+        with_fast_gradients,
+        with_lean_loops,
+        with_own_convolutions,
+    )
+
+
+lazy.attach(__name__, optional=("channels_last", "convolution", "pooling", "routing"))

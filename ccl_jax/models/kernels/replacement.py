@@ -8,8 +8,14 @@ from jax.extend import core
 
 from ccl_jax import lowering
 from ccl_jax._core.rewriting import rewrite, substitute
-from ccl_jax.models.kernels import pooling, products, recurrence, routing, summed_products
-from ccl_jax.models.kernels.channels_last import Layouts
+from ccl_jax.models.kernels import (
+    channels_last,
+    pooling,
+    products,
+    recurrence,
+    routing,
+    summed_products,
+)
 
 
 def with_own_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
@@ -17,7 +23,9 @@ def with_own_convolutions(fn: Callable[..., Any]) -> Callable[..., Any]:
 
     On CPUs JAX's own is many times slower, in its derivatives above all.
     """
-    return lambda *args: rewrite(fn, functools.partial(routing.route, Layouts()))(*args)
+    return lambda *args: rewrite(fn, functools.partial(routing.route, channels_last.Layouts()))(
+        *args
+    )
 
 
 def with_lean_loops(fn: Callable[..., Any]) -> Callable[..., Any]:

@@ -9,9 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
 
-from ccl_jax.models.kernels import products
+from ccl_jax.models.kernels import convolution, products
 from ccl_jax.models.kernels.channels_last import Layouts
-from ccl_jax.models.kernels.convolution import convolve
 
 # Each place of a kernel adds operations to the program.
 _MOST_PLACES = 27
@@ -68,7 +67,7 @@ def _by_kernels(
         # A kernel as wide as the images, as over the embeddings of a text, has many slow places.
         images = images.reshape(*images.shape[:2], 1, -1)
         kernel = kernel.reshape(len(kernel), 1, -1, kernel.shape[-1])
-    return convolve(images, kernel, strides, padding, groups)
+    return convolution.convolve(images, kernel, strides, padding, groups)
 
 
 def _by_phases(images: jax.Array, kernel: jax.Array, spacings: Any, padding: Any) -> jax.Array:

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import math
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import optax
@@ -12,7 +12,6 @@ from ccl_jax import algorithms, lowering, training
 from ccl_jax.data.partition import Partition
 from ccl_jax.devices import parallel
 from ccl_jax.network import Network, Speeds
-from ccl_jax.privacy import Mechanism
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.inputs import Inputs
 from ccl_jax.runs.preparation import agent_groups, run_data
@@ -25,6 +24,9 @@ from ccl_jax.training.evaluation import Agents, Evaluation, Untrained, sample_of
 from ccl_jax.training.evaluator import Evaluator, Tested
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.procedure import Procedure
+
+if TYPE_CHECKING:
+    from ccl_jax.privacy import Mechanism
 
 
 @dataclasses.dataclass(frozen=True)
@@ -128,7 +130,7 @@ class Run:
         return not isinstance(self.directory, unsaved.NoDirectory)
 
     @property
-    def privacy(self) -> Mechanism | None:
+    def privacy(self) -> "Mechanism | None":
         """The mechanism of a run with `dp_epsilon`, which states its guarantee; otherwise None."""
         return self.data.privacy
 

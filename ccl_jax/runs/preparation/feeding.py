@@ -10,12 +10,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ccl_jax import privacy
 from ccl_jax._core.batch import Batch
 from ccl_jax.data import feeds, site_batches
 from ccl_jax.data.feeds import Feed
-from ccl_jax.privacy import PrivateFeed, Sampler
 from ccl_jax.runs.preparation._run import Run
-from ccl_jax.training.library.batching import AnnotatedBatch
+from ccl_jax.training.library.annotated_batch import AnnotatedBatch
 
 PyTree = Any
 
@@ -24,7 +24,7 @@ def make_sampler(run: Run) -> feeds.Sampler:
     """Returns the order in which the agents see their examples."""
     data, seed = run.data, run.config.seed
     if data.privacy is not None:
-        return Sampler(data.privacy, data.partition, seed, data.protected_groups)
+        return privacy.Sampler(data.privacy, data.partition, seed, data.protected_groups)
     if data.fixed_steps is not None:
         return feeds.CyclingBatches(data.partition, data.padded_batch_size, seed, data.fixed_steps)
     return feeds.Shuffler(
@@ -52,8 +52,9 @@ def make_feed(run: Run, here: Sequence[int] | None = None) -> Feed:
             feed, sizes, run.config.seed, sampler.batch_size, **options
         )
     feed = run.problem.transform_feed(run, feed)
-    if isinstance(sampler, Sampler):
-        feed = PrivateFeed(feed, sampler)
+    if data.privacy is not None:
+        assert isinstance(sampler, privacy.Sampler)
+        feed = privacy.PrivateFeed(feed, sampler)
     if data.period_steps is not None:
         feed = _Periods(feed, data.period_steps)
     with_frozen: Any = _WithFrozen(feed, learner.frozen)

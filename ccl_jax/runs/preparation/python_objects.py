@@ -16,19 +16,18 @@ import optax
 from flax import linen as nn
 
 from ccl_jax import algorithms, graphs, models
-from ccl_jax.algorithms import tree_all_reduce
 from ccl_jax.graphs.topology import Topology
 from ccl_jax.models import nnx_models
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation._workdir import as_begun
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.training import procedure
-from ccl_jax.training.library.train_step import _topology_for
+from ccl_jax.training.library.arguments import topology_for
 
 PLACEHOLDER = "object"
 _MODEL_PREFIX = f"{PLACEHOLDER}:"
 _OPTIMIZER_HPARAM = f"optimizer={PLACEHOLDER}"
-_WITH_OPTIMIZER = ("optax", tree_all_reduce.NAME, "diloco", "isolated", "fedavg")
+_WITH_OPTIMIZER = ("optax", "tree-all-reduce", "diloco", "isolated", "fedavg")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -158,7 +157,7 @@ def _with_optimizer(config: Config, optimizer: Any) -> Config:
     ignored = ("lr", "schedule", "warmup_epochs", "momentum", "weight_decay", "hparam")
     # These belong to the average, not to the optimizer.
     of_average = ("weighting=", "clients_per_round=", "client_fraction=", "proximal=")
-    has_average = config.algorithm in (tree_all_reduce.NAME, "diloco", "fedavg")
+    has_average = config.algorithm in ("tree-all-reduce", "diloco", "fedavg")
     others = tuple(x for x in config.hparam if not (has_average and x.startswith(of_average)))
     _check_unset(config.replace(hparam=others), "optimizer", ignored, "Set it in the optimizer")
     algorithm = config.algorithm if config.algorithm in _WITH_OPTIMIZER else "optax"
@@ -203,7 +202,7 @@ def _as_topology(config: Config, topology: Any) -> Topology:
         weights = weights_for(config, method)
         graph = graphs.from_networkx(topology, weights=weights, stochastic=method.stochastic)
     else:
-        graph = _topology_for(method, topology)
+        graph = topology_for(method, topology)
         if config.weights not in (
             graph.default_weights,
             "uniform",

@@ -6,25 +6,19 @@ import json
 from collections.abc import Sequence
 from fractions import Fraction
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ccl_jax import privacy
 from ccl_jax.data import feeds, heterogeneity, partition
-from ccl_jax.privacy import (
-    Guarantee,
-    Mechanism,
-    Terms,
-    after,
-    guarantee,
-    mechanism_details,
-    not_private,
-)
-from ccl_jax.privacy.statistics import Releases
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation.location import DataLocation
 from ccl_jax.runs.problem import Problem
 from ccl_jax.runs.storage import formats
+
+if TYPE_CHECKING:
+    from ccl_jax.privacy import Guarantee, Mechanism, Releases, Terms
 
 # Models hardly change in epochs of fewer steps.
 _FEW_STEPS = 3
@@ -74,27 +68,29 @@ class Data:
     sites: DataLocation | None = None
     patients: np.ndarray | None = None
     fixed_steps: int | None = None
-    privacy: Mechanism | None = None
-    terms: Terms | None = None
+    privacy: "Mechanism | None" = None
+    terms: "Terms | None" = None
     budget: float | None = None
     init_from: str | None = None
-    releases: Releases | None = None
+    releases: "Releases | None" = None
     noisy_class_totals: np.ndarray | None = None
     is_fold: bool = False
     period_steps: Fraction | None = None
     agent_batch_sizes: tuple[int, ...] = ()
 
     @functools.cached_property
-    def guarantee(self) -> Guarantee | None:
+    def guarantee(self) -> "Guarantee | None":
         """The privacy statement of a private run; None for other runs."""
         if self.privacy is None or self.terms is None:
             return None
-        stated = guarantee(self.privacy, self.budget or self.privacy.epsilon(), self.terms)
+        stated = privacy.guarantee(self.privacy, self.budget or self.privacy.epsilon(), self.terms)
         if self.init_from:
-            stated = after(guarantee_of_model(self.init_from), stated)
+            stated = privacy.after(guarantee_of_model(self.init_from), stated)
         if self.privacy.secret and self.releases and self.releases.seed is not None:
-            stated = not_private(stated, "the noise of its statistics is derived from the seed")
-        return functools.reduce(not_private, self.terms.gaps, stated)
+            stated = privacy.not_private(
+                stated, "the noise of its statistics is derived from the seed"
+            )
+        return functools.reduce(privacy.not_private, self.terms.gaps, stated)
 
     @property
     def privacy_notes(self) -> list[str]:
@@ -102,7 +98,7 @@ class Data:
         if self.privacy is None or self.terms is None or self.guarantee is None:
             return []
         statement = [] if self.is_fold else [self.guarantee.statement]
-        return [*mechanism_details(self.privacy), *statement, *self.terms.advice]
+        return [*privacy.mechanism_details(self.privacy), *statement, *self.terms.advice]
 
     @property
     def protected_groups(self) -> np.ndarray | None:
@@ -240,7 +236,7 @@ def choose_batch_size(asked: int, held: partition.Partition) -> tuple[int, list[
     ]
 
 
-def guarantee_of_model(path: str) -> Guarantee | None:
+def guarantee_of_model(path: str) -> "Guarantee | None":
     """Returns the guarantee of a run directory's or an export's model; None if it states none."""
     place = Path(path).expanduser()
     try:

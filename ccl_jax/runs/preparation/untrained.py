@@ -136,7 +136,7 @@ def _near(variables: Variables) -> list[Variables]:
 def _search(
     run: Run,
     quantity: str,
-    test: bad_data.Test,
+    test: "bad_data.Test",
     examples: Examples,
     positions: np.ndarray,
     batch_size: int,

@@ -8,3 +8,7 @@ statistics         means, paired differences and confidence intervals
 partial_results    the results of interrupted runs
 matrix_table       the file that shows how a matrix optimizer treats each parameter
 """
+
+from ccl_jax._core import lazy
+
+lazy.attach(__name__, optional=("chance", "clients", "curves", "partial_results"))

@@ -161,7 +161,7 @@ def checksums_prove_split(stored: Mapping[str, Any]) -> bool:
     return of(stored) >= 6 or "images" in recorded.get("data", {})
 
 
-def guarantee(stored: Mapping[str, Any]) -> privacy.Guarantee:
+def guarantee(stored: Mapping[str, Any]) -> "privacy.Guarantee":
     """Migrates a privacy statement; raises TypeError if it has other entries."""
     stated = privacy.Guarantee(**stored)
     for remark, reason in _PRIVACY_GAPS.items():

@@ -19,6 +19,7 @@ from ccl_jax.sites.arrays import _columns, _reading
 from ccl_jax.sites.driver import fingerprints
 from ccl_jax.sites.driver.disclosure import Disclosure
 from ccl_jax.training.library import batching, examples, grain_sources
+from ccl_jax.training.library.annotated_batch import AnnotatedBatch
 from ccl_jax.training.objective import Objective
 
 RANDOM_DIGEST = hashlib.sha256(b"random").hexdigest()
@@ -230,7 +231,7 @@ class SiteData:
             mask = batching.weighted_mask(rows, mask, data.weights)
             rows, weights, positions = subsample(rows, mask)
             inputs, targets = data.take(rows, epoch)
-        return batching.AnnotatedBatch.of((inputs, targets, weights), (mask, positions))
+        return AnnotatedBatch.of((inputs, targets, weights), (mask, positions))
 
     def _private_batch_function(self, privacy: Mechanism) -> Callable[[int], Any]:
         numbers, lock = np.arange(self._size), threading.Lock()

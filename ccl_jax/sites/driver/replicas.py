@@ -19,7 +19,7 @@ import numpy as np
 
 from ccl_jax import trees
 from ccl_jax.algorithms.diloco import DilocoState
-from ccl_jax.network import CustomCompressor
+from ccl_jax.network import custom_compressor
 from ccl_jax.network.traffic import message_bytes
 from ccl_jax.privacy.centring import CENTRE
 from ccl_jax.sites._transport.formats import Arrays, Json, Spec
@@ -137,7 +137,8 @@ class Verifier:
         self._step, self._group, self._models, self._on_restored = step, group, models, on_restored
         self._format = _format_of(state)
         network = step.network
-        assert not isinstance(network.compressor, CustomCompressor)  # Sites refuse these.
+        # Sites refuse a user's compressor.
+        assert not isinstance(network.compressor, custom_compressor.CustomCompressor)
         size_of = network.compressor.message_bytes if network.compressor else message_bytes
         self._step_bytes = size_of(state.params, lead=1) / network.local_steps
         interval = self._steps_to_afford(self._format.specs[: self._format.prefix])

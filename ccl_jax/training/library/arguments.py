@@ -9,6 +9,7 @@ import networkx as nx
 import numpy as np
 
 from ccl_jax import graphs, trees
+from ccl_jax.algorithms import Method
 from ccl_jax.graphs.topology import Stochastic, Topology
 from ccl_jax.network.device_blocks import AXIS, HOLDS_BLOCKS
 
@@ -67,6 +68,21 @@ def as_topology(topology: Any, stochastic: Stochastic | None = None) -> Topology
             return graphs.from_matrix("matrix", topology, stochastic="column")
         except ValueError:
             raise error from None
+
+
+def topology_for(method: Method | None, topology: TopologyLike) -> Topology:
+    """The topology, with row-stochastic weights, or column-stochastic ones for push-sum."""
+    if method is None:
+        return as_topology(topology)
+    graph = as_topology(topology, method.stochastic)
+    if graph.stochastic == method.stochastic:
+        return graph
+    if not graph.doubly_stochastic:
+        raise ValueError(
+            f"{method.name} requires a {method.stochastic}-stochastic mixing matrix. Build the "
+            f"graph with stochastic={method.stochastic!r}."
+        )
+    return Topology(graph.name, graph.sparse, method.stochastic)
 
 
 def check_leading_axes(name: str, tree: PyTree, shape: tuple[int, ...], fix: str) -> None:

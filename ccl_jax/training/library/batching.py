@@ -2,72 +2,25 @@
 
 import functools
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
+from ccl_jax import privacy
 from ccl_jax._core import messages, ranges
 from ccl_jax._core.batch import Batch
 from ccl_jax._core.randomness import check_seed
 from ccl_jax.data import feeds, site_batches
 from ccl_jax.data.missing_values import MissingValues, refuse_masked, refuse_overflow
 from ccl_jax.data.partition import Partition
-from ccl_jax.privacy import Mechanism, PrivateBatch, Sampler
+from ccl_jax.privacy import PrivateBatch
 from ccl_jax.training.library import budget
+from ccl_jax.training.library.annotated_batch import AnnotatedBatch
 from ccl_jax.training.library.arguments import check_leading_axes
 
 PyTree = Any
-
-
-@jax.tree_util.register_pytree_node_class
-class AnnotatedBatch(Batch):
-    """A `Batch` with facts about its examples that only some steps need. It unpacks into three values.
-
-    Attributes:
-      origin: If the batch holds a random subset of each agent's examples, with scaled weights as its
-        mask: the mask of the whole batches, `[agents, batch, ...]`, and the positions of the examples in
-        them, `[agents, subset]`. A `loss_fn` then gets the mask that it would get without subsampling.
-      spare: If some agents have fewer samples than an epoch has steps: a mask that marks the first
-        example of each empty batch, on which FedAvg lets the agent train.
-    """
-
-    origin: tuple[Any, Any] | None = None
-    spare: Any = None
-
-    @classmethod
-    def of(
-        cls, batch: Iterable[Any], origin: tuple[Any, Any] | None, spare: Any = None
-    ) -> "AnnotatedBatch":
-        """Adds the attributes to the inputs, labels and mask of a batch."""
-        result = cls(*batch)
-        result.origin, result.spare = origin, spare
-        return result
-
-    def with_spare_examples(self) -> "AnnotatedBatch":
-        """Returns the batch in which the spare examples enter the loss."""
-        if self.spare is None:
-            return self
-
-        def adding_spare(mask: Any) -> jax.Array:
-            return jnp.asarray(mask).at[:, 0].max(self.spare[:, 0].astype(mask.dtype))
-
-        origin = self.origin and (adding_spare(self.origin[0]), self.origin[1])
-        return self.of((self.inputs, self.labels, adding_spare(self.mask)), origin)
-
-    def _replace(self, **changes: Any) -> "AnnotatedBatch":
-        # A new mask may empty a batch on purpose.
-        spare = None if "mask" in changes else self.spare
-        return self.of(Batch(*self)._replace(**changes), self.origin, spare)
-
-    def tree_flatten(self) -> tuple[tuple[Any, ...], None]:
-        return (*self, self.origin, self.spare), None
-
-    @classmethod
-    def tree_unflatten(cls, _: None, children: Sequence[Any]) -> "AnnotatedBatch":
-        return cls.of(children[:3], *children[3:])
 
 
 @messages.python_names()
@@ -180,7 +133,7 @@ def private_batches(
     inputs: PyTree,
     labels: Any,
     partition: Partition | Sequence[Any],
-    mechanism: Mechanism,
+    mechanism: "privacy.Mechanism",
     *,
     seed: int | None = None,
     groups: Any = None,
@@ -232,7 +185,7 @@ def private_batches(
     check_seed(seed or 0)
     if groups is not None:
         groups = _as_groups(groups, shards, samples)
-    sampler = Sampler(mechanism, shards, seed or 0, groups)
+    sampler = privacy.Sampler(mechanism, shards, seed or 0, groups)
     missing_values = MissingValues()
 
     def iterate() -> Iterator[PrivateBatch]:

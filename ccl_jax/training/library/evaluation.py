@@ -6,14 +6,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from ccl_jax import trees
 from ccl_jax._core import messages, ranges
-from ccl_jax.algorithms import Algorithm
 from ccl_jax.data.examples import Reader
-from ccl_jax.training import evaluated_weights
 from ccl_jax.training.library import bad_data, examples, step_parts
 from ccl_jax.training.library.functions import consensus
-from ccl_jax.training.library.parameters import Layout
+from ccl_jax.training.library.parameters import weights_in_use
 from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.metrics import Metric
 from ccl_jax.training.scorer import Scorer, Variables
@@ -152,14 +149,6 @@ def evaluation_params(step: Callable[..., Any], state: TrainState) -> PyTree:
     """
     parts = step_parts.of(step)
     return weights_in_use(parts.algorithm, parts.trainable, state)
-
-
-def weights_in_use(algorithm: Algorithm, trainable: Any, state: TrainState) -> PyTree:
-    """Like `evaluation_params`, given the parts of the step that it needs."""
-    layout = Layout(trees.shapes_of_one(state.params), trainable)
-    trained = layout.for_algorithm(state).params
-    weights = evaluated_weights.of(algorithm, trained, state.algorithm)
-    return layout.complete(weights, state.params)
 
 
 _consensus = jax.jit(consensus)

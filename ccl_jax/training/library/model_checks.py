@@ -12,8 +12,7 @@ from ccl_jax import models, trees
 from ccl_jax._core import jaxprs
 from ccl_jax.models import modes
 from ccl_jax.training import FunctionalModel
-from ccl_jax.training.library import arguments, equinox_models, torch_models
-from ccl_jax.training.library.speed import with_fast_convolutions
+from ccl_jax.training.library import arguments, equinox_models, speed, torch_models
 
 PyTree = Any
 
@@ -75,7 +74,9 @@ def for_step(model: FunctionalModel, is_classifier: bool) -> FunctionalModel:
     if models.is_built_in(model.module):  # It has these kernels, and tracing it again is slow.
         return dataclasses.replace(model, train=train, evaluate=evaluate)
     return dataclasses.replace(
-        model, train=with_fast_convolutions(train), evaluate=with_fast_convolutions(evaluate)
+        model,
+        train=speed.with_fast_convolutions(train),
+        evaluate=speed.with_fast_convolutions(evaluate),
     )
 
 

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from ccl_jax import trees
-from ccl_jax.training import FunctionalModel
+from ccl_jax.algorithms import Algorithm
+from ccl_jax.training import FunctionalModel, evaluated_weights
 from ccl_jax.training.state import TrainState
 
 PyTree = Any
@@ -158,3 +159,11 @@ def _mask(shapes: PyTree, trainable: Any) -> list[bool]:
     if not any(leaves):
         raise ValueError("trainable freezes all parameters. Set it to True for at least one.")
     return [bool(leaf) for leaf in leaves]
+
+
+def weights_in_use(algorithm: Algorithm, trainable: Any, state: TrainState) -> PyTree:
+    """Returns all parameters of the agents, with the trainable ones as the algorithm evaluates them."""
+    layout = Layout(trees.shapes_of_one(state.params), trainable)
+    trained = layout.for_algorithm(state).params
+    weights = evaluated_weights.of(algorithm, trained, state.algorithm)
+    return layout.complete(weights, state.params)

@@ -10,10 +10,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ccl_jax import trees
+from ccl_jax import algorithms, trees
 from ccl_jax._core import messages
 from ccl_jax._core.batch import Batch
-from ccl_jax.algorithms import has_server_model, is_asynchronous, optimizers
+from ccl_jax.algorithms import has_server_model, is_asynchronous
 from ccl_jax.network import Network, OutlineNetwork, device_blocks, events
 from ccl_jax.privacy import PrivateBatch
 from ccl_jax.training import (
@@ -28,12 +28,12 @@ from ccl_jax.training.library import (
     budget,
     loss_checks,
     model_checks,
+    sharding,
     step_warnings,
     subsampled_loss,
 )
-from ccl_jax.training.library.batching import AnnotatedBatch
+from ccl_jax.training.library.annotated_batch import AnnotatedBatch
 from ccl_jax.training.library.parameters import Layout
-from ccl_jax.training.library.sharding import ShardedStep
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.procedure import Procedure
 from ccl_jax.training.state import TrainState
@@ -157,7 +157,7 @@ class StepParts(Procedure):
             algorithm = self.method.make(**{**options, "optimizer": optax.identity()})
         elif self.optimizer is not None:
             gossip_rate = options.get("gossip_rate", 1.0)
-            algorithm = optimizers._from_transformation(optax.identity(), gossip_rate)
+            algorithm = algorithms.optimizers._from_transformation(optax.identity(), gossip_rate)
         return dataclasses.replace(
             self,
             algorithm=algorithm,
@@ -319,7 +319,7 @@ class StepParts(Procedure):
 
     def subset_form(
         self, variables: tuple[PyTree, PyTree], inputs: PyTree, targets: PyTree, mask: Any
-    ) -> subsampled_loss.Form:
+    ) -> "subsampled_loss.Form":
         """Returns how the loss is computed on a subset, given one agent's shapes and original mask."""
         if (loss_fn := self.objective.loss_fn) is None:
             return subsampled_loss.Form("scaled", is_exact=True)
@@ -366,7 +366,7 @@ class StepParts(Procedure):
 
 def of(step: Any) -> StepParts:
     """Returns the parts of a step, which may have been passed to `jax.jit` or `shard_step`."""
-    while isinstance(step, jax.stages.Wrapped | ShardedStep):
+    while isinstance(step, jax.stages.Wrapped | sharding.ShardedStep):
         step = getattr(step, "__wrapped__", None)
     parts = getattr(step, "__self__", None)
     if not isinstance(parts, StepParts) or step != parts.step:

@@ -1,7 +1,7 @@
 """Checks the arguments of `make_train_step`, and builds the `StepParts` that implement it."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import jax
 import optax
@@ -9,11 +9,10 @@ import optax
 from ccl_jax import algorithms
 from ccl_jax._core import messages, ranges
 from ccl_jax._core.batch import Batch
-from ccl_jax.algorithms import Algorithm, Method, capabilities
+from ccl_jax.algorithms import Algorithm, capabilities
 from ccl_jax.graphs import without_default_weights
-from ccl_jax.graphs.topology import Topology
 from ccl_jax.network import Faults, Speeds
-from ccl_jax.privacy import Mechanism, PrivateBatch
+from ccl_jax.privacy import PrivateBatch
 from ccl_jax.training import FunctionalModel, procedure
 from ccl_jax.training.custom_loss import LossFn
 from ccl_jax.training.library import arguments, loss_checks, model_checks, step_warnings
@@ -22,6 +21,9 @@ from ccl_jax.training.library.step_parts import StepParts
 from ccl_jax.training.objective import Objective
 from ccl_jax.training.state import TrainState
 from ccl_jax.training.step_metrics import StepMetrics
+
+if TYPE_CHECKING:
+    from ccl_jax.privacy import Mechanism
 
 PyTree = Any
 StepFn = Callable[[TrainState, Batch | PrivateBatch], tuple[TrainState, StepMetrics]]
@@ -70,7 +72,7 @@ def make_train_step(
     gossip_steps: int = 1,
     gossip_batch_stats: bool = False,
     seed: int = 0,
-    privacy: Mechanism | None = None,
+    privacy: "Mechanism | None" = None,
     loss_fn: LossFn | None = None,
     num_classes: int | None = None,
     trainable: Any = None,
@@ -216,7 +218,7 @@ def make_train_step(
     if gossip_rate is not None:
         options["gossip_rate"] = gossip_rate
     method, optimizer = procedure.method_of(algorithm), options.get("optimizer", algorithm)
-    graph = _topology_for(method, topology)
+    graph = arguments.topology_for(method, topology)
     if method and not method.gossips:  # Stored runs at sites have a fingerprint of the weights.
         graph = without_default_weights(graph)
     ranges.check_range("seed", seed, ranges.SEED)
@@ -300,18 +302,3 @@ def _make_schedule(learning_rate: optax.ScalarOrSchedule | None, algorithm: Any)
     if not isinstance(learning_rate, jax.core.Tracer):
         ranges.check_range("learning_rate", learning_rate, ranges.NOT_NEGATIVE)
     return optax.constant_schedule(learning_rate)
-
-
-def _topology_for(method: Method | None, topology: TopologyLike) -> Topology:
-    """The topology, with row-stochastic weights, or column-stochastic ones for push-sum."""
-    if method is None:
-        return arguments.as_topology(topology)
-    graph = arguments.as_topology(topology, method.stochastic)
-    if graph.stochastic == method.stochastic:
-        return graph
-    if not graph.doubly_stochastic:
-        raise ValueError(
-            f"{method.name} requires a {method.stochastic}-stochastic mixing matrix. Build the "
-            f"graph with stochastic={method.stochastic!r}."
-        )
-    return Topology(graph.name, graph.sparse, method.stochastic)

@@ -19,6 +19,7 @@ from ccl_jax._core import tables
 from ccl_jax.data.images import decode_all
 from ccl_jax.data.sets import column_names
 from ccl_jax.data.sets.formats import arrays, groups
+from ccl_jax.data.sets.formats.contents import Arrays
 from ccl_jax.data.sets.formats.label_advice import MissingLabelsError
 
 _ROW_NUMBERS = ("", "unnamed: 0", "index", "id")
@@ -73,7 +74,7 @@ def read_columns(
 
 def assemble(
     splits: Mapping[str, Columns], names: Sequence[str] | None, group_column: str | None
-) -> arrays.Arrays:
+) -> Arrays:
     """Combines the training table with any test table. Errors call them by their keys."""
     first = next(iter(splits.values()))
     images = {f"{name}: images": split.images for name, split in splits.items()}

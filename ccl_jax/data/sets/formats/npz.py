@@ -16,7 +16,8 @@ import numpy as np
 from ccl_jax._core import limits
 from ccl_jax.data.sets.file_names import words
 from ccl_jax.data.sets.formats import archives, arrays, groups
-from ccl_jax.data.sets.formats.arrays import Arrays, Shown
+from ccl_jax.data.sets.formats.arrays import Shown
+from ccl_jax.data.sets.formats.contents import Arrays
 
 _IMAGES, _LABELS = ("x", "images", "image", "data"), ("y", "labels", "label", "targets", "target")
 _TEST = ("test", "val", "valid", "validation")

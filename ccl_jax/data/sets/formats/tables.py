@@ -15,6 +15,7 @@ from ccl_jax._core.tables import describe_code_page, is_workbook
 from ccl_jax.data.sets import spelling
 from ccl_jax.data.sets.file_names import nearest, part_of, words
 from ccl_jax.data.sets.formats import arrays, groups
+from ccl_jax.data.sets.formats.contents import Arrays
 
 
 def read(
@@ -23,7 +24,7 @@ def read(
     names: Sequence[str] | None = None,
     column: str | None = None,
     group_column: str | None = groups.NONE,
-) -> arrays.Arrays | None:
+) -> Arrays | None:
     """Reads the tables in a folder, or a single one; None where there is none with images.
 
     Encoded images are brought to `side`, as by `images.decode`. Names of classes and the column of

@@ -6,13 +6,13 @@ import pyarrow
 import pyarrow.parquet
 
 from ccl_jax.data.registry import Request
-from ccl_jax.data.sets.formats import arrays
 from ccl_jax.data.sets.formats.columns import Columns, assemble, read_columns
+from ccl_jax.data.sets.formats.contents import Arrays
 from ccl_jax.data.sets.hub import _splits
 from ccl_jax.data.sets.hub._layout import Layout, Name, choose_splits, find_layout
 
 
-def read(request: Request) -> tuple[arrays.Arrays, list[str]]:
+def read(request: Request) -> tuple[Arrays, list[str]]:
     """The images and labels of a dataset, and notes on where they are from."""
     name = Name.parse(request.name)
     layout = find_layout(request, name)

@@ -13,6 +13,14 @@ stored_data               the checksums and the manifest of a run's images
 predictor, figures        predictions, and the figure of features
 """
 
-from ccl_jax.runs.adapters.images._privacy import groups_of, has_patients
-from ccl_jax.runs.adapters.images._problem import ImageProblem, describe, divide, seen_of
-from ccl_jax.runs.adapters.images.model import make_model, prepare_memory
+from typing import TYPE_CHECKING
+
+from ccl_jax._core import lazy
+
+if TYPE_CHECKING:
+    from ccl_jax.runs.adapters.images._privacy import groups_of, has_patients
+    from ccl_jax.runs.adapters.images._problem import ImageProblem, describe, divide, seen_of
+    from ccl_jax.runs.adapters.images.model import make_model, prepare_memory
+
+
+lazy.attach(__name__, optional=("_earlier_model", "_from_file", "torch_model"))

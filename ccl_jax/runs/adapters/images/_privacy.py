@@ -37,7 +37,7 @@ def groups_to_protect(config: Config, dataset: AnyDataset, shards: Partition) ->
     return None if is_default and are_agents else groups
 
 
-def terms(dataset: AnyDataset, data: Data) -> privacy.Terms:
+def terms(dataset: AnyDataset, data: Data) -> "privacy.Terms":
     """Returns the unit, and what this process cannot know about it."""
     assert data.privacy is not None
     units, fix = _units(dataset, data), "Remove the copies."

@@ -214,7 +214,7 @@ class ImageProblem(Problem):
     def _copies(self) -> np.ndarray:
         return copies.find([self.train], [image_readers.keys_of(self.train)])[0]
 
-    def privacy_terms(self, config: Config, data: Data) -> privacy.Terms:
+    def privacy_terms(self, config: Config, data: Data) -> "privacy.Terms":
         return _privacy.terms(self._images, data)
 
     @functools.cached_property
@@ -344,13 +344,15 @@ class ImageProblem(Problem):
         shift = jax.jit(feature_shift.make(shifts, degrees, self.dataset.scale))
         return _Shifted(examples, functools.partial(shift, [x[None, agent] for x in degrees]))
 
-    def _shifts(self, run: Run) -> tuple[feature_shift.Shift, ...]:
+    def _shifts(self, run: Run) -> tuple["feature_shift.Shift", ...]:
         """The images of sites differ by themselves."""
         return () if run.data.sites else sources.check_data_settings(run.config)[0]
 
     def _degrees(
-        self, config: Config, shifts: Sequence[feature_shift.Shift]
+        self, config: Config, shifts: Sequence["feature_shift.Shift"]
     ) -> tuple[np.ndarray, ...]:
+        if not shifts:
+            return ()
         return feature_shift.degrees(
             shifts, config.agents, self.dataset.image_shape[2], config.seed
         )

@@ -22,6 +22,7 @@ from ccl_jax.data.dataset import (
 )
 from ccl_jax.data.sets import own
 from ccl_jax.data.sets.formats import arrays
+from ccl_jax.data.sets.formats.contents import Arrays
 from ccl_jax.models import pretrained
 from ccl_jax.runs.config import IN_MEMORY, OWN, Config
 
@@ -88,7 +89,7 @@ def as_dataset(data: Any, separates: bool = True) -> Dataset | StreamedDataset:
 
     if all(map(_are_pixels, inputs)):
         train, test = (to_image_layout(x).astype(np.uint8, copy=False) for x in inputs)
-        found = arrays.Arrays(train, labels[0], test, labels[1], class_names, divided=has_test)
+        found = Arrays(train, labels[0], test, labels[1], class_names, divided=has_test)
         return own.to_dataset(IN_MEMORY, "data", found)
     train, test = (to_image_layout(x).astype(np.float32, copy=False) for x in inputs)
     channels, notes = train.shape[-1], [] if has_test else [splits.describe_by_class("data")]

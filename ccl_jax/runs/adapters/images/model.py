@@ -13,8 +13,7 @@ from ccl_jax.data import augment
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.devices import memory
 from ccl_jax.models import finetuning, model_files, pretrained
-from ccl_jax.runs.adapters.images import _from_file, in_memory
-from ccl_jax.runs.adapters.images.torch_model import TorchModel
+from ccl_jax.runs.adapters.images import _from_file, in_memory, torch_model
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.training import FunctionalModel, as_functional
@@ -36,10 +35,12 @@ def make_model(config: Config, num_classes: int) -> finetuning.Model:
     return models.make(config.model, num_classes, norm=config.norm, dtype=jnp.dtype(config.dtype))
 
 
-def torch_model_of(model: Any) -> TorchModel | None:
+def torch_model_of(model: Any) -> "torch_model.TorchModel | None":
     """Returns the PyTorch model that a run's model is or wraps, if any."""
     inner = model.model if isinstance(model, in_memory.VectorModel) else model
-    return inner if isinstance(inner, TorchModel) else None
+    if models.is_built_in(inner):  # The answer needs no code of the adapter.
+        return None
+    return inner if isinstance(inner, torch_model.TorchModel) else None
 
 
 def prepare_memory(

@@ -14,9 +14,8 @@ from ccl_jax import models
 from ccl_jax._core import launcher
 from ccl_jax.data.dataset import DatasetInfo
 from ccl_jax.data.missing_values import refuse_missing
-from ccl_jax.models import finetuning
+from ccl_jax.models import finetuning, preprocessing
 from ccl_jax.models.finetuning import FineTuned, Model
-from ccl_jax.models.preprocessing import Preprocessing
 from ccl_jax.runs import preparation
 from ccl_jax.runs.adapters.images import in_memory
 from ccl_jax.runs.adapters.images.model import Prepare, binder, images_per_pass
@@ -82,10 +81,10 @@ class ImagePredictor(Predictor):
         self.apply = make_apply(model, dataset)
 
     @property
-    def preprocessing(self) -> Preprocessing:
+    def preprocessing(self) -> "preprocessing.Preprocessing":
         """Every step from an image file to the input of the model."""
         pixels = self.model.pixels if isinstance(self.model, FineTuned) else None
-        return Preprocessing.of(self.dataset, pixels)
+        return preprocessing.Preprocessing.of(self.dataset, pixels)
 
     def about(self) -> dict[str, Any]:
         normalisation = {"mean": self.dataset.mean, "std": self.dataset.std}

@@ -8,10 +8,11 @@ from typing import Any
 import numpy as np
 
 from ccl_jax._core.names import check_distinct, look_up
-from ccl_jax.data import datasets, declared_classes, feature_shift, heterogeneity, partition
+from ccl_jax.data import datasets, declared_classes, feature_shift, partition
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.data.sets import folders
 from ccl_jax.data.sets.photographs import IMAGENET_MEAN, IMAGENET_STD
+from ccl_jax.data.settings import noise_rates
 from ccl_jax.models import hub, pretrained
 from ccl_jax.runs.config import IN_MEMORY, Config
 from ccl_jax.runs.preparation import stored_run
@@ -22,7 +23,7 @@ AnyDataset = Dataset | StreamedDataset
 _Source = tuple[str, str | None]  # A dataset's name, and where its files lie.
 
 
-def check_data_settings(config: Config) -> tuple[tuple[feature_shift.Shift, ...], list[float]]:
+def check_data_settings(config: Config) -> tuple[tuple["feature_shift.Shift", ...], list[float]]:
     """Checks the settings of data before any are read.
 
     Returns what agents' images go through, and `[agents]` the part of wrong labels.
@@ -34,7 +35,7 @@ def check_data_settings(config: Config) -> tuple[tuple[feature_shift.Shift, ...]
         declared_classes.parse(config.class_names)
     for text in config.domain:
         look_up("dataset", text.partition(":")[0], datasets.REGISTRY)
-    return shifts, heterogeneity.noise_rates(config.label_noise, config.agents).tolist()
+    return shifts, noise_rates(config.label_noise, config.agents).tolist()
 
 
 def first_set(config: Config) -> AnyDataset:

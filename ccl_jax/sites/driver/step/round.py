@@ -11,11 +11,11 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from ccl_jax.network import Memory, Network, Round
+from ccl_jax.network import Division, Leaves, Memory, Network, Round
 from ccl_jax.network.channels import Channel, Compressed, Feedback
 from ccl_jax.network.device_blocks import Block
 from ccl_jax.network.faults import Conditions
-from ccl_jax.network.round import Division, Leaves, StepInputs
+from ccl_jax.network.round import StepInputs
 from ccl_jax.sites._transport.formats import Spec
 from ccl_jax.sites.driver.step import stages
 from ccl_jax.sites.driver.step.compressed_sums import TileCompression
