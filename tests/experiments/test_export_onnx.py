@@ -154,12 +154,12 @@ def test_a_model_of_flax_layers(tmp_path):
 
 @pytest.mark.slow
 def test_a_wrong_conversion_is_not_written(tmp_path, monkeypatch):
-    convert = onnx_export._convert
+    convert = onnx_export.convert
 
-    def convert_wrongly(forward, run):
-        return convert(lambda pixels: forward(255 - pixels), run)
+    def convert_wrongly(forward, *arguments):
+        return convert(lambda pixels: forward(255 - pixels), *arguments)
 
-    monkeypatch.setattr(onnx_export, "_convert", convert_wrongly)
+    monkeypatch.setattr(onnx_export, "convert", convert_wrongly)
     with pytest.raises(ValueError, match="logits of the converted model differ"):
         export.export(loaded(tmp_path, "digits-cnn"), "onnx")
     assert not list((tmp_path / "export").iterdir())
