@@ -27,8 +27,8 @@ def score(
     if site_task_file.exists(files):
         settings, _, _, trained_on = site_task_file.read(files)
     else:
-        settings, trained_on = files.settings(), files.inputs().get("data", {}).get("examples")
-    has_changed = trained_on not in (None, "", checksum)
+        settings, trained_on = files.settings(), files.inputs().get("data", {}).get("examples", "")
+    has_changed = trained_on not in ("", checksum)
     # Another site may keep its data under the same path, so only the examples can tell.
     is_own = (
         not (data_dir and has_changed)
