@@ -18,13 +18,13 @@ from tqdm import tqdm
 from ccl_jax import tasks
 from ccl_jax.data import datasets, fetch
 from ccl_jax.data.dataset import Dataset, ImageStore
-from ccl_jax.models import pretrained
+from ccl_jax.models import model_files, pretrained
 from ccl_jax.network import Speeds, link_file
 from ccl_jax.runs import adapters, api, preparation
 from ccl_jax.runs.adapters.images import sources
 from ccl_jax.runs.config import OWN, Config
 from ccl_jax.runs.inputs import Inputs, Parts, code, digest
-from ccl_jax.runs.inputs.comparison import is_built_in
+from ccl_jax.runs.inputs.comparison import DEFINITION, VALUES, is_built_in
 from ccl_jax.runs.preparation import provenance
 from experiments.study import plan, run_identity
 
@@ -230,7 +230,13 @@ def _of_stream(store: ImageStore) -> str:
 
 
 def _code(component: str, config: Config) -> Parts:
-    return code.of([component]).get(component, {})
+    if component.startswith("model ") and model_files.is_file(config.model):
+        component = f"model {config.model}"  # The record has the path as the plan spells it.
+    parts = code.of([component]).get(component, {})
+    if not code.users_files({component: parts}):
+        return parts
+    # The files cover these parts too, and do not change when a global cache fills.
+    return {part: parts[part] for part in parts if part not in (DEFINITION, VALUES)}
 
 
 def _graph(config: Config) -> Parts:

@@ -62,7 +62,7 @@ from ccl_jax.runs.adapters.images import make_model
 from ccl_jax.runs.adapters.tasks import TaskProblem
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import backbones
-from ccl_jax.runs.inputs import Inputs, built_in_code, changes, code, digest
+from ccl_jax.runs.inputs import Inputs, built_in_code, changes, code, describe, digest
 from ccl_jax.runs.preparation import run_inputs
 from ccl_jax.runs.problem import Problem
 from ccl_jax.runs.reporting.statistics import TEST_SIZE
@@ -98,17 +98,29 @@ def run(config: Config, results: Path, keep_models: bool = False) -> Record:
     identity = run_identity.identity(config)
     directory = RunDirectory(folder(identity, results))
     checksums = inputs.of(config)
-    if _is_outdated(directory, made(config, results), checksums):
-        _set_aside(directory.path)
+    # A finished run records the shared code, and the study asks about it. An unfinished one must not
+    # continue with another training step.
+    of_run = checksums | {"ccl_jax": {"shared code": built_in_code.shared_checksum()}}
     if (record := made(config, results)) is not None:
-        return record
+        if inputs.covers_package(record) and not changes(
+            record["inputs"], checksums, code.EQUIVALENTS
+        ):
+            return record
+        _set_aside(directory.path)
+    elif directory.settings_file.exists() and (changed := run_inputs.changes(directory, of_run)):
+        place = _set_aside(directory.path)
+        print(
+            f"note: An unfinished run starts again, because these inputs have changed: "
+            f"{describe(changed)}. Its files are kept in {place}.",
+            file=sys.stderr,
+        )
     own = config.replace(
         workdir=str(directory.path),
         resume=(directory.path / "config.json").exists(),
         figures=False,
     )
     prepared = api.prepare(own, inputs.dataset(config))
-    prepared = dataclasses.replace(prepared, inputs=prepared.inputs | checksums)
+    prepared = dataclasses.replace(prepared, inputs=prepared.inputs | of_run)
     permissions.protect(directory.path)
     claims.keep_alive()
     with contextlib.suppress(Diverged):
@@ -130,15 +142,6 @@ def run(config: Config, results: Path, keep_models: bool = False) -> Record:
     return record
 
 
-def _is_outdated(directory: RunDirectory, record: Record | None, checksums: Inputs) -> bool:
-    """Whether a run in a directory has other inputs, or has ended without recording all of them."""
-    if record is None:
-        return directory.settings_file.exists() and bool(run_inputs.changes(directory, checksums))
-    return not inputs.covers_package(record) or bool(
-        changes(record["inputs"], checksums, code.EQUIVALENTS)
-    )
-
-
 def lacks_keys(record: Record, keys: Iterable[str]) -> bool:
     """Whether a finished run on images was recorded before one of these keys existed."""
     further = set(keys) & set(plan.further_image_keys())
@@ -153,7 +156,7 @@ def set_aside_incomplete(config: Config, results: Path, keys: Iterable[str]) -> 
         _set_aside(folder(record["id"], results))
 
 
-def _set_aside(path: Path) -> None:
+def _set_aside(path: Path) -> Path:
     """Moves the files of a run to a new folder. Claims stay, because they must never be deleted."""
     target = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}")
     target.mkdir(mode=permissions.FOLDER_MODE)
@@ -161,6 +164,7 @@ def _set_aside(path: Path) -> None:
     last = ("config.json", *formats.FILES_WITH_INPUTS)
     for entry in sorted(path.glob("[!.]*"), key=lambda entry: entry.name in last):
         entry.rename(target / entry.name)
+    return target
 
 
 def of(

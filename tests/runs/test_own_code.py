@@ -8,7 +8,7 @@ import types
 import pytest
 
 import ccl_jax
-from ccl_jax import algorithms, losses, models
+from ccl_jax import algorithms, models
 from ccl_jax._core import syntax
 from ccl_jax.runs import trainer
 from ccl_jax.runs.config import Config
@@ -34,11 +34,9 @@ def test_what_is_ours_has_none():
     assert users_files(Config(topology="alternating:ring+star", lambda_m=0.1)) == {}
 
 
-def test_two_files_of_one_name(tmp_path, monkeypatch):
+def test_two_files_of_one_name(tmp_path, monkeypatch, registries):
     monkeypatch.setattr(extensions, "LOADED", [])
     monkeypatch.delitem(sys.modules, "mine", raising=False)  # Other tests load files of this name.
-    for module in (algorithms.base, losses.base):
-        monkeypatch.setattr(module, "REGISTRY", dict(module.REGISTRY))
     for folder, text in (("a", METHOD), ("b", LOSS)):
         (tmp_path / folder).mkdir()
         file = tmp_path / folder / "mine.py"
@@ -55,9 +53,11 @@ def test_two_files_of_one_name(tmp_path, monkeypatch):
 CELL = """
 import flax.linen as nn
 from ccl_jax import models
+import types
 WIDTH, EPOCHS = 4, 1
+FLAGS = types.SimpleNamespace(gain=3, resume=False)
 def activation(x):
-    return nn.relu(x)
+    return nn.relu(x) * FLAGS.gain
 class Net(nn.Module):
     classes: int
     scale: float = 1.0
@@ -75,7 +75,9 @@ def mine(num_classes, **options):
     ("old", "new", "is_same"),
     [
         ("4, 1", "4, 2", True),
-        ("return nn.relu(x)", "return (nn.relu( x ))  # A comment.", True),
+        ("nn.relu(x) * FLAGS.gain", "(nn.relu( x )) * FLAGS.gain  # A comment.", True),
+        ("resume=False", "resume=True", True),
+        ("gain=3", "gain=4", False),
         ("4, 1", "5, 1", False),
         ("nn.relu", "nn.gelu", False),
         ("1.0", "2.0", False),
@@ -90,7 +92,7 @@ def test_only_the_used_definitions_of_a_notebook_count(old, new, is_same, monkey
         del models.MODELS["mine"]
         monkeypatch.setitem(linecache.cache, name, (len(text), None, text.splitlines(True), name))
         exec(compile(text, name, "exec"), vars(notebook))
-        return code.of(["model mine"])["model mine"]["definition"]
+        return code.of(["model mine"])
 
     assert (run_cell(CELL) == run_cell(CELL.replace(old, new))) == is_same
 
@@ -116,6 +118,23 @@ def test_a_run_resumes_after_a_comment_but_not_after_an_edit(tmp_path, monkeypat
     edited = prepare('NAME = "dsgdm"', resume=True)
     with pytest.raises(ValueError, match=r"code of the algorithm mine has changed.*--init_from"):
         run_inputs.check_resumed(edited)
+
+
+def test_the_argument_of_a_factory_and_a_reloaded_helper_count(tmp_path, monkeypatch, registries):
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    (tmp_path / "sizes_of_factory.py").write_text("WIDTH = 1")
+    text = "import sizes_of_factory\ndef make(scale):\n    return lambda num_classes: scale"
+    (tmp_path / "own_factory.py").write_text(text)
+    factory = importlib.import_module("own_factory")
+    models.MODELS["a"], models.MODELS["b"] = factory.make(1.0), factory.make(5.0)
+    first, second = code.of(["model a", "model b"]).values()
+    assert first["definition"] == second["definition"] and first["values"] != second["values"]
+
+    (tmp_path / "sizes_of_factory.py").write_text("WIDTH = 20")
+    assert code.of(["model a"])["model a"] == first
+    importlib.reload(factory.sizes_of_factory)
+    assert code.of(["model a"])["model a"]["definition"] != first["definition"]
 
 
 def test_resuming_names_an_edited_built_in_method(tmp_path, monkeypatch, capsys):
@@ -173,4 +192,9 @@ def test_an_edited_model_can_start_a_run_but_cannot_predict(
     define(EDITABLE.replace("nn.relu", "nn.tanh"))
     with pytest.raises(ValueError, match="The model has been edited"):
         ccl_jax.load_run(workdir)
+    monkeypatch.setattr(run_inputs, "__version__", "9")  # An upgrade does not hide the edit.
+    with pytest.raises(ValueError, match="The model has been edited"):
+        ccl_jax.load_run(workdir)
+    with pytest.raises(ValueError, match=r"model editable has changed|another model"):
+        ccl_jax.train(config.replace(workdir=workdir, resume=True, epochs=2))
     assert ccl_jax.train(config.replace(init_from=workdir), save=False)["steps"] == steps

@@ -49,8 +49,11 @@ def checksum() -> str:
 
 
 def shared_checksum() -> str:
-    """Returns one checksum of the code outside the subpackages of the components."""
-    return _of_all(file for file in _SOURCES if not file.startswith(_FOLDERS))
+    """Returns one checksum of the code that belongs to no built-in component."""
+    homes = (_file_of(_module_of(builder)) for builder in _registries.builders().values())
+    own = _with_imports(file for file in homes if file and file.startswith(_FOLDERS))
+    in_folders = {file for file in _SOURCES if file.startswith(_FOLDERS)}
+    return _of_all(_SOURCES.keys() - {x for x in in_folders if x in own or x.endswith(_LISTS)})
 
 
 def _of_all(files: Iterable[str]) -> str:
@@ -124,9 +127,12 @@ def _registered_module(name: str, registry: str) -> str:
     """Returns the module of a component that is looked up in the subpackage of `registry`, or ""."""
     for subpackage, kind in _KINDS.items():
         if registry.startswith(f"ccl_jax.{subpackage}."):
-            builder = _registries.builder(f"{kind} {name.partition(':')[0]}")
-            return getattr(getattr(builder, "func", builder), "__module__", None) or ""
+            return _module_of(_registries.builder(f"{kind} {name.partition(':')[0]}"))
     return ""
+
+
+def _module_of(builder: object) -> str:
+    return getattr(getattr(builder, "func", builder), "__module__", None) or ""
 
 
 def _file_of(name: str) -> str | None:

@@ -24,7 +24,7 @@ from ccl_jax._core.names import shortest_ends
 from ccl_jax.models import model_files, pretrained
 from ccl_jax.network import compression
 from ccl_jax.runs.inputs import _registries, built_in_code
-from ccl_jax.runs.inputs.comparison import DEFINITION, Inputs, Parts, is_built_in
+from ccl_jax.runs.inputs.comparison import DEFINITION, VALUES, Inputs, Parts, digest, is_built_in
 from ccl_jax.training import metrics
 from ccl_jax.training.objective import LAMBDAS
 
@@ -33,6 +33,9 @@ EQUIVALENTS: dict[str, str] = {}
 
 # By component: its builder, and the parts of the extension that has registered it.
 _registered: dict[str, tuple[Any, Parts]] = {}
+
+# By function, class or module: the parts of its file, and the imports from which these stem.
+_loaded: dict[Any, tuple[Parts, dict[str, Any]]] = {}
 
 
 def names(settings: Mapping[str, Any]) -> list[str]:
@@ -69,7 +72,7 @@ def users_files(entries: Inputs) -> dict[str, str]:
         f"{part} of {name}": checksum
         for name, parts in entries.items()
         for part, checksum in parts.items()
-        if part != DEFINITION and not is_built_in(part)
+        if part not in (DEFINITION, VALUES) and not is_built_in(part)
     }
 
 
@@ -157,17 +160,25 @@ def _of_files(*entries: Path) -> Parts:
 
 
 def _of_home(value: Any) -> Parts:
-    """Returns `_of_files` for the file that defines a value. A notebook has no file."""
-    is_definition = inspect.isroutine(value) or inspect.isclass(value)
-    return _of_loaded(value if is_definition else _module_of(value))
+    """Returns `_of_files` for the file that defines a value. A notebook has no file.
+
+    A process keeps running the code that it has loaded, so an edit counts only after a reload.
+    """
+    key = value if inspect.isroutine(value) or inspect.isclass(value) else _module_of(value)
+    if not (file := _file_of(key)).is_file():
+        return {}
+    if key not in _loaded or any(_spec(x) is not spec for x, spec in _loaded[key][1].items()):
+        paths = set(map(str, user_files.with_imports(file)))
+        modules = [
+            name for name in list(sys.modules) if getattr(_spec(name), "origin", "") in paths
+        ]
+        _loaded[key] = _of_files(file), {name: _spec(name) for name in modules}
+    return _loaded[key][0]
 
 
-# A process keeps running the code that it has loaded, so later edits must not change these checksums.
-@functools.cache
-def _of_loaded(member: Any) -> Parts:
-    """Reloading a module renews its functions and classes, so these are the better key."""
-    file = _file_of(member)
-    return _of_files(file) if file.is_file() else {}
+def _spec(module: str) -> Any:
+    """Reloading a module renews its specification."""
+    return getattr(sys.modules.get(module), "__dict__", {}).get("__spec__")
 
 
 @functools.cache
@@ -179,26 +190,45 @@ def _of_function(code: CodeType) -> str:
 
 
 def _definition(component: str, builder: Any) -> Parts:
-    """Returns the part `DEFINITION`, or {} if the user has not written the component."""
+    """Returns the parts `DEFINITION` and `VALUES`, or {} if the user has not written the component."""
     roots = _functions_of(builder) if component.startswith("task ") else [builder]
     functions = (getattr(root, "func", root) for root in roots)
     if not any(_is_in_script(x) or _is_in_users_module(x) for x in functions):
         return {}
-    return {DEFINITION: syntax.checksum_of_bytes("\n".join(_references(roots, set())).encode())}
+    references, values = [], []
+    for value in _reachable(roots, set()):
+        if isinstance(value, str | int | float | None):
+            references.append(repr(value))
+        elif isinstance(value, FunctionType) and _is_in_script(value):
+            references.append(_of_function(inspect.unwrap(value).__code__))
+            values += _values(value)
+        elif not _is_in_script(value) and _is_in_users_module(value):
+            references.append(" ".join(sorted(users_files({"": _of_home(value)}).values())))
+            values += _values(value) if isinstance(value, FunctionType) else []
+    definition = {DEFINITION: syntax.checksum_of_bytes("\n".join(references).encode())}
+    return definition | ({VALUES: digest(values)} if values else {})
 
 
-def _references(value: Any, visited: set[int]) -> Iterator[str]:
-    """Yields the constants, and the checksums of the user's code, that a value refers to."""
+def _values(function: FunctionType) -> list[Any]:
+    """Returns the numbers and texts in a function's closure, and in the attributes that it names."""
+    found = list(inspect.getclosurevars(function).nonlocals.values())
+    used = map(function.__globals__.get, _names(function.__code__, "LOAD_GLOBAL"))
+    attributes = list(_names(function.__code__, "LOAD_ATTR"))
+    for owner in (*found, *used):
+        if not inspect.ismodule(owner):
+            found += map(getattr(owner, "__dict__", {}).get, attributes)
+    return [value for value in found if isinstance(value, str | int | float)]
+
+
+def _reachable(value: Any, visited: set[int]) -> Iterator[Any]:
+    """Yields a value, and everything in the script that it refers to."""
     if isinstance(value, str | int | float | None):
-        yield repr(value)
+        yield value
     elif id(value) not in visited:
         visited.add(id(value))
-        if isinstance(value, FunctionType) and _is_in_script(value):
-            yield _of_function(inspect.unwrap(value).__code__)
-        elif not _is_in_script(value) and _is_in_users_module(value):
-            yield " ".join(sorted(users_files({"": _of_home(value)}).values()))
+        yield value
         for member in _members(value):
-            yield from _references(member, visited)
+            yield from _reachable(member, visited)
 
 
 def _members(value: Any) -> list[Any]:
@@ -216,16 +246,16 @@ def _members(value: Any) -> list[Any]:
     function = inspect.unwrap(value)
     if not isinstance(function, FunctionType):
         return [type(function)]
-    used = [function.__globals__.get(name) for name in _global_names(function.__code__)]
+    used = [function.__globals__.get(name) for name in _names(function.__code__, "LOAD_GLOBAL")]
     enclosed = inspect.getclosurevars(function).nonlocals
     return [function.__defaults__, function.__kwdefaults__, *enclosed.values(), *used]
 
 
-def _global_names(code: CodeType) -> Iterator[str]:
-    yield from (x.argval for x in dis.get_instructions(code) if x.opname == "LOAD_GLOBAL")
+def _names(code: CodeType, operation: str) -> Iterator[str]:
+    yield from (x.argval for x in dis.get_instructions(code) if x.opname == operation)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _global_names(constant)
+            yield from _names(constant, operation)
 
 
 def _module_of(value: Any) -> Any:

@@ -19,6 +19,9 @@ UNKNOWN = "-"
 DEFINITION = "definition"
 """The part that covers all of a user's code and constants that a component refers to."""
 
+VALUES = "values"
+"""The part that covers the numbers and texts that such code reads from closures and attributes."""
+
 # For parts that are numbers: about a hundred times the rounding error of float32.
 _TOLERANCE = 1e-5
 
@@ -38,6 +41,11 @@ class Change(NamedTuple):
     def is_built_in(self) -> bool:
         """Whether the change is in the code of ccl_jax."""
         return is_built_in(self.part)
+
+    @property
+    def is_users_file(self) -> bool:
+        """Whether the change is in a file of the user's code."""
+        return self.part.endswith(".py") and not self.is_built_in
 
 
 def is_built_in(part: str) -> bool:

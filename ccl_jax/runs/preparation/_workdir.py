@@ -90,7 +90,7 @@ def check_directory(config: Config, directory: RunDirectory, identify: pinning.I
     # Arrays are compared by their checksums, and a list of runs is checked before its data are known.
     if IN_MEMORY in (config.dataset, stored.get("dataset")):
         may_differ |= {"dataset"}
-    # A file may have moved, so `provenance` compares its code.
+    # A file may have moved, so `run_inputs` compares its code.
     if all(map(model_files.is_file, (config.model, stored.get("model", "")))):
         may_differ |= {"model"}
     defaults = {field.name: field.default for field in dataclasses.fields(config)}

@@ -7,10 +7,10 @@ Besides one entry for the code of each component, the record has these:
     weights closed over        the large arrays that the model of a task closes over
     functions                  the user's model, loss, optimizer and schedule, as JAX traces them
 
-An entry that is comparable only on one machine or with equal versions has these in its name.
+The exact weights are comparable only on one machine, so their entry has the machine in its name.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import flax
@@ -27,7 +27,7 @@ from ccl_jax.runs import inputs
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import pinning
 from ccl_jax.runs.inputs import Change, Inputs, code, traces
-from ccl_jax.runs.inputs.comparison import DEFINITION
+from ccl_jax.runs.inputs.comparison import DEFINITION, VALUES
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.preparation._run import Run
 from ccl_jax.runs.preparation.run_data import Data
@@ -42,8 +42,8 @@ PyTree = Any
 
 _WEIGHTS = "weights closed over"
 _MODEL_FILE = "model file"
-# The function that is compared when a run is loaded, but only if the model's code has changed.
-_FORWARD = "forward"
+_FUNCTIONS = "functions"
+_VERSIONS = "versions"
 _COUNTS = "samples_by_agent_and_class"
 
 # The parts of "data", with their names in messages.
@@ -101,14 +101,13 @@ def complete(run: Run) -> Inputs:
         params, _ = problem.learner.shapes
         trained = jax.eval_shape(Layout(params, None).trained, params)
         functions["optimizer"] = _first_update(objects.optimizer), trained
-    model, variables = problem.learner.whole
-    forward = model.forward, variables, problem.learner.inputs
-    if objects.model is not None:
-        functions["model"] = forward
-    if any(DEFINITION in parts for name, parts in run.inputs.items() if _is_model(name)):
-        functions[_FORWARD] = forward
+    is_written = any(DEFINITION in run.inputs[name] for name in run.inputs if _is_model(name))
+    if is_written or objects.model is not None:
+        model, variables = problem.learner.whole
+        functions["model"] = model.forward, variables, problem.learner.inputs
     parts = {name: traces.of_function(*traced) for name, traced in functions.items()}
-    return run.inputs | problem.inputs_of_model() | ({_functions_name(): parts} if parts else {})
+    traced = {_FUNCTIONS: parts | {_VERSIONS: _versions()}} if parts else {}
+    return run.inputs | problem.inputs_of_model() | traced
 
 
 def agree(run: Run) -> None:
@@ -175,19 +174,26 @@ def check_resumed(run: Run) -> None:
         )
     if doubt := run.problem.doubt_about_split(directory):
         raise ValueError(f"{path} {doubt}, so it cannot be resumed. Instead, {new_run}.")
-    if edited := [x.name for x in found if x.part == DEFINITION and _is_method(x.name)]:
+    if edited := [x.name for x in found if x.part in (DEFINITION, VALUES) and _is_method(x.name)]:
+        files = sorted({x.part for x in found if x.name in edited and x.is_users_file})
+        where = f" ({', '.join(files)})" if files else ""
         raise ValueError(
-            f"The code of the {' and the '.join(edited)} has changed since {path} was started, so "
-            f"resuming would mix two methods. Restore the original code, or {new_run}."
+            f"The code of the {' and the '.join(dict.fromkeys(edited))} has changed since {path} was "
+            f"started{where}, so resuming would mix two methods. Restore the original code, or "
+            f"{new_run}."
         )
-    if functions := [x.part for x in found if x.name == _functions_name() and x.part != _FORWARD]:
+    functions = [x.part for x in found if x.name == _FUNCTIONS]
+    # With other versions, another trace is evidence of a change only together with an edit.
+    if _VERSIONS in functions and not _has_edited_model(found):
+        functions = []
+    if functions := [name for name in functions if name != _VERSIONS]:
         raise ValueError(
             f"{path} was started with another {' and another '.join(functions)}. Pass the original, "
             f"or {new_run}."
         )
 
     different = provenance.differences(directory.made_with(), provenance.made_with())
-    different += filter(None, [inputs.describe(found)])
+    different += filter(None, [inputs.describe(x for x in found if x.name != _FUNCTIONS)])
     listed = f"changed since {path} was started: {', '.join(different)}"
     if not is_current:
         hosts.note(
@@ -206,19 +212,18 @@ def check_loaded(
     examples: PyTree,
 ) -> None:
     """Raises ValueError if a user's model has been edited, so that it computes something else."""
-    found = changes(directory, of_code(config))
-    edited = [x.name for x in found if _is_model(x.name) and not x.is_built_in]
-    if not edited:
+    recorded = directory.inputs().get(_FUNCTIONS, {}).get("model")
+    if not recorded or not _has_edited_model(changes(directory, of_code(config))):
         return
-    if recorded := directory.inputs().get(_functions_name(), {}).get(_FORWARD):
-        is_other = recorded != traces.of_function(model.forward, variables, examples)
-    else:
-        is_other = _MODEL_FILE in edited
-    if is_other:
+    if recorded != traces.of_function(model.forward, variables, examples):
         raise ValueError(
             f"The model has been edited since {directory.path} was trained, so its weights would give "
             "wrong predictions. Restore the model's original code."
         )
+
+
+def _has_edited_model(found: Iterable[Change]) -> bool:
+    return any(_is_model(change.name) and not change.is_built_in for change in found)
 
 
 def _is_model(name: str) -> bool:
@@ -229,10 +234,10 @@ def _is_method(name: str) -> bool:
     return name.startswith(_METHOD) and not name.startswith("model source ")
 
 
-def _functions_name() -> str:
+def _versions() -> str:
     """The same object can trace other operations with other versions or settings of JAX."""
     versions = [__version__, formats.FORMAT, jax.__version__, flax.__version__, optax.__version__]
-    return f"functions traced with {inputs.digest([versions, provenance.jax_settings()])}"
+    return inputs.digest([versions, provenance.jax_settings()])
 
 
 def _first_update(optimizer: optax.GradientTransformation) -> Callable[[PyTree], PyTree]:

@@ -115,9 +115,11 @@ def _take_inputs(made: dict[str, Any], format: int) -> dict[str, Any]:
         data.pop("links", None)
     if "weights" in data:
         pretrained["weights"] = data.pop("weights")
-    for name in ("objects", "forward"):  # Traces are comparable only within one format.
-        made.pop(name, None)
-    entries = {"data": data, "pretrained": pretrained}
+    functions = dict(made.pop("objects", {}))
+    if "forward" in made:
+        functions["model"] = made.pop("forward")
+    versions = {"versions": f"format-{format}"} if functions else {}
+    entries = {"data": data, "pretrained": pretrained, "functions": functions | versions}
     for name, checksum in made.pop("method_code", {}).items():
         entries[name.removesuffix(" in the script")] = {"definition": checksum}
     return {name: parts for name, parts in entries.items() if parts}

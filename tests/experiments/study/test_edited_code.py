@@ -229,6 +229,15 @@ def test_runs_from_before_an_edit_to_shared_code_are_refused_unless_kept(train, 
     assert train("--keep_runs")[0] == train()[0] == []
 
 
+def test_every_file_belongs_to_a_component_or_to_the_shared_code(edit):
+    before = built_in_code.shared_checksum()
+    for file in (TRACKING, "ccl_jax/losses/cross_features.py", "ccl_jax/algorithms/_built_in.py"):
+        edit(file)
+    assert built_in_code.shared_checksum() == before
+    edit("ccl_jax/models/_calls.py")
+    assert built_in_code.shared_checksum() != before
+
+
 def test_a_built_in_module_may_drop_out_but_a_method_may_not_be_replaced():
     now = {"ccl_jax/algorithms/dsgd.py": "1", "ccl_jax registration": "2"}
     recorded = {"algorithm dsgd": now | {"ccl_jax/_core/ranges.py": "3"}}

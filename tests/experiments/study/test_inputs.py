@@ -148,7 +148,7 @@ def test_modules_that_an_extension_imports_are_inputs(tmp_path, statement, regis
     before = measure(config)
     parts = before["model mine"].keys()
     assert {f"ccl_jax/models/{name}.py" for name in ("lenet", "layers", "norm")} <= parts
-    own = {part for part in parts if not part.startswith("ccl_jax/")} - {"deep.py", "definition"}
+    own = {part for part in parts if not part.startswith("ccl_jax/")} - {"deep.py"}
     assert own == {"mine.py", "layers.py", "sizes.py"}
     assert "model mine" not in measure(Config())
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from ccl_jax.runs.inputs import built_in_code
 from experiments import extensions
 from experiments.study import (
     catalogue,
@@ -115,6 +116,16 @@ def test_changed_labels_are_trained_again_and_both_records_stay_usable(train):
     Path("own.npz").unlink()
     assert (reported_accuracy(), reported_accuracy("--data_dir=copy/own.npz")) == (0, 100)
     assert "cannot be read, so changes are not detected" in train()
+
+
+def test_an_unfinished_run_starts_again_after_an_edit_of_the_step(train, monkeypatch, capsys):
+    train()
+    (directory,) = Path("results/runs").iterdir()
+    for file in (directory / "record.json", FOLDER / "runs.jsonl"):
+        file.unlink()
+    monkeypatch.setattr(built_in_code, "shared_checksum", lambda: "edited")
+    assert "starts again, because these inputs have changed: shared code of ccl_jax" in train()
+    assert len(list(Path("results/runs").glob("*/config.json"))) == 2
 
 
 def test_a_report_never_mixes_two_versions_of_the_code(train, made):
