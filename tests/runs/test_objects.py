@@ -147,7 +147,7 @@ def test_a_stored_run_refuses_other_objects():
     assert train(resumed)["steps"] == 2 * steps
 
 
-def test_a_registered_nnx_class_trains_and_predict_asks_for_images(capsys):
+def test_a_registered_nnx_class_trains_and_predict_asks_for_images(capsys, registries):
     models.register("nnx-net")(NnxNet)
     result = ccl_jax.train(CONFIG.replace(model="nnx-net", workdir="run"), (PIXELS, LABELS))
     assert predict.main(["predict", "--run=run"]) == 2
@@ -167,7 +167,7 @@ def test_a_registered_nnx_class_trains_and_predict_asks_for_images(capsys):
     assert "trained on arrays in memory" in capsys.readouterr().err
 
 
-def test_a_registered_nnx_class_is_initialized_from_the_key():
+def test_a_registered_nnx_class_is_initialized_from_the_key(registries):
     models.register("nnx-net")(NnxNet)
     model = models.make("nnx-net", 3)
     one, other = (models.init(model, jax.random.key(k), (2, 2, 1))[0]["head"] for k in (0, 1))
