@@ -11,7 +11,6 @@ import pytest
 
 from ccl_jax import models, trees
 from ccl_jax.devices.parallel import Plan
-from ccl_jax.runs.inputs import code
 from ccl_jax.training import metrics
 from experiments import compare, extensions
 from experiments.study import command, records
@@ -92,7 +91,8 @@ def test_a_study_compares_methods_by_one(tmp_path):
     (record,) = records.read(tmp_path / "results/small-digits/runs.jsonl")
     assert 0 <= record["summary"][metric] <= 1
     assert record["rows"][metric][-1] == record["summary"][metric]
-    files = {name.partition(" of ")[0] for name in code.users_files(record["inputs"])}
+    parts = {part for each in record["inputs"].values() for part in each}
+    files = {part for part in parts if part.endswith(".py") and not part.startswith("ccl_jax/")}
     assert files == {"mine.py", "tiny_main.py"}
 
 
