@@ -12,7 +12,7 @@ from ccl_jax import algorithms, models
 from ccl_jax._core import syntax
 from ccl_jax.runs import trainer
 from ccl_jax.runs.config import Config
-from ccl_jax.runs.inputs import built_in_code, code
+from ccl_jax.runs.inputs import built_in_code, changes, code
 from ccl_jax.runs.preparation import run_inputs
 from experiments import extensions
 
@@ -95,6 +95,17 @@ def test_only_the_used_definitions_of_a_notebook_count(old, new, is_same, monkey
         return code.of(["model mine"])
 
     assert (run_cell(CELL) == run_cell(CELL.replace(old, new))) == is_same
+
+
+def test_moving_a_component_from_a_notebook_to_a_file_is_no_edit(tmp_path, monkeypatch, registries):
+    monkeypatch.setitem(sys.modules, "__main__", notebook := types.ModuleType("__main__"))
+    exec(CELL, vars(notebook))
+    before = code.of(["model mine"])
+    del models.MODELS["mine"]
+    (tmp_path / "moved.py").write_text(CELL)
+    extensions.load(str(tmp_path / "moved.py"))
+    found = changes(before, code.of(["model mine"]))
+    assert found and not any(change.is_edit for change in found)
 
 
 def test_a_run_resumes_after_a_comment_but_not_after_an_edit(tmp_path, monkeypatch):

@@ -24,7 +24,15 @@ from ccl_jax._core.names import shortest_ends
 from ccl_jax.models import model_files, pretrained
 from ccl_jax.network import compression
 from ccl_jax.runs.inputs import _registries, built_in_code
-from ccl_jax.runs.inputs.comparison import DEFINITION, VALUES, Inputs, Parts, digest, is_built_in
+from ccl_jax.runs.inputs.comparison import (
+    DEFINITION,
+    IN_SCRIPT,
+    VALUES,
+    Inputs,
+    Parts,
+    digest,
+    is_built_in,
+)
 from ccl_jax.training import metrics
 from ccl_jax.training.objective import LAMBDAS
 
@@ -192,7 +200,7 @@ def _of_function(code: CodeType) -> str:
 def _definition(component: str, builder: Any) -> Parts:
     """Returns the parts `DEFINITION` and `VALUES`, or {} if the user has not written the component."""
     roots = _functions_of(builder) if component.startswith("task ") else [builder]
-    functions = (getattr(root, "func", root) for root in roots)
+    functions = [getattr(root, "func", root) for root in roots]
     if not any(_is_in_script(x) or _is_in_users_module(x) for x in functions):
         return {}
     references, values = [], []
@@ -205,8 +213,10 @@ def _definition(component: str, builder: Any) -> Parts:
         elif not _is_in_script(value) and _is_in_users_module(value):
             references.append(" ".join(sorted(users_files({"": _of_home(value)}).values())))
             values += _values(value) if isinstance(value, FunctionType) else []
-    definition = {DEFINITION: syntax.checksum_of_bytes("\n".join(references).encode())}
-    return definition | ({VALUES: digest(values)} if values else {})
+    parts = {DEFINITION: syntax.checksum_of_bytes("\n".join(references).encode())}
+    parts |= {VALUES: digest(values)} if values else {}
+    is_in_script = any(map(_is_in_script, functions))
+    return {part: IN_SCRIPT * is_in_script + checksum for part, checksum in parts.items()}
 
 
 def _values(function: FunctionType) -> list[Any]:

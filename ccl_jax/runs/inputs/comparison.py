@@ -22,6 +22,9 @@ DEFINITION = "definition"
 VALUES = "values"
 """The part that covers the numbers and texts that such code reads from closures and attributes."""
 
+IN_SCRIPT = "script "
+"""Begins these two checksums for a script or a notebook, where they are computed in another way."""
+
 # For parts that are numbers: about a hundred times the rounding error of float32.
 _TOLERANCE = 1e-5
 
@@ -41,6 +44,13 @@ class Change(NamedTuple):
     def is_built_in(self) -> bool:
         """Whether the change is in the code of ccl_jax."""
         return is_built_in(self.part)
+
+    @property
+    def is_edit(self) -> bool:
+        """Whether a user's component has changed, and not only moved between a script and a module."""
+        if self.part not in (DEFINITION, VALUES) or self.now is None:
+            return False
+        return self.before.startswith(IN_SCRIPT) == self.now.startswith(IN_SCRIPT)
 
     @property
     def is_users_file(self) -> bool:

@@ -27,7 +27,7 @@ from ccl_jax.runs import inputs
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.fine_tuning import pinning
 from ccl_jax.runs.inputs import Change, Inputs, code, traces
-from ccl_jax.runs.inputs.comparison import DEFINITION, VALUES
+from ccl_jax.runs.inputs.comparison import DEFINITION
 from ccl_jax.runs.preparation import provenance
 from ccl_jax.runs.preparation._run import Run
 from ccl_jax.runs.preparation.run_data import Data
@@ -174,7 +174,7 @@ def check_resumed(run: Run) -> None:
         )
     if doubt := run.problem.doubt_about_split(directory):
         raise ValueError(f"{path} {doubt}, so it cannot be resumed. Instead, {new_run}.")
-    if edited := [x.name for x in found if x.part in (DEFINITION, VALUES) and _is_method(x.name)]:
+    if edited := [x.name for x in found if x.is_edit and _is_method(x.name)]:
         files = sorted({x.part for x in found if x.name in edited and x.is_users_file})
         where = f" ({', '.join(files)})" if files else ""
         raise ValueError(

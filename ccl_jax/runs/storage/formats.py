@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from ccl_jax import privacy
-from ccl_jax.runs.inputs.comparison import digest, is_built_in
+from ccl_jax.runs.inputs.comparison import IN_SCRIPT, digest, is_built_in
 
 FORMAT = 15
 
@@ -121,7 +121,8 @@ def _take_inputs(made: dict[str, Any], format: int) -> dict[str, Any]:
     versions = {"versions": f"format-{format}"} if functions else {}
     entries = {"data": data, "pretrained": pretrained, "functions": functions | versions}
     for name, checksum in made.pop("method_code", {}).items():
-        entries[name.removesuffix(" in the script")] = {"definition": checksum}
+        component, in_script, _ = name.partition(" in the script")
+        entries[component] = {"definition": IN_SCRIPT * bool(in_script) + checksum}
     return {name: parts for name, parts in entries.items() if parts}
 
 
