@@ -197,7 +197,7 @@ def headings(page: Path) -> list[str]:
     return [re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles]
 
 
-COMMAND = re.compile(r"python -m experiments\.(\w+)((?:[^`\n#]|\\\n)*)")
+COMMAND = re.compile(r"python -m experiments\.(\w+)(?![\w.])((?:[^`\n#]|\\\n)*)")
 
 
 def help_of(name: str, capsys: pytest.CaptureFixture) -> str:
