@@ -1,6 +1,5 @@
 """What the C library keeps: seen by the page faults of a process of its own."""
 
-import os
 import platform
 import subprocess
 import sys
@@ -114,8 +113,6 @@ for step in range(20):
     del buffers
 print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
-    kept = int(subprocess.check_output([sys.executable, "-c", program, "keep"]))
-    # By default, the layout of the heap decides whether glibc gives the buffers back.
-    fixed = os.environ | {"MALLOC_MMAP_THRESHOLD_": str(1 << 17)}
-    given_back = int(subprocess.check_output([sys.executable, "-c", program, "no"], env=fixed))
+    commands = ([sys.executable, "-c", program, choice] for choice in ("keep", "no"))
+    kept, given_back = (int(subprocess.check_output(command)) for command in commands)
     assert kept < 100 and given_back > 1000

@@ -109,9 +109,12 @@ def test_a_comparison_goes_on_only_where_there_is_one(comparison, tmp_path, caps
 
 def test_the_methods_share_data_and_start(comparison):
     configs = [read(comparison / name / "config.json") for name in ("dsgdm-n", "qg-dsgdm-n", "ccl")]
-    chosen = {"workdir", "algorithm", "lambda_m", "lambda_d", "made_with"}
+    chosen = {"workdir", "algorithm", "lambda_m", "lambda_d"}
+    for config in configs:
+        inputs = config["made_with"]["inputs"]
+        for name in [name for name in inputs if name.startswith(("algorithm ", "loss "))]:
+            del inputs[name]
     for config in configs[1:]:
-        assert config["made_with"]["inputs"]["data"] == configs[0]["made_with"]["inputs"]["data"]
         assert {k: v for k, v in config.items() if k not in chosen} == {
             k: v for k, v in configs[0].items() if k not in chosen
         }

@@ -81,7 +81,7 @@ def test_forty_sizes_of_clients_share_a_few_executables(register, loss_fn):
         recorded = evaluation((models, {}))
         by_client = evaluation.by_client(evaluation.final((models, {})))
     # A scalar metric needs batches of each power of 2, for the consensus and for the own models.
-    assert len(at_first) < (28 if metrics else 15) and not later
+    assert len(at_first) < (25 if metrics else 15) and not later
 
     x, y = data.test
     errors = [(x @ models[k] - y)[data.test_clients == k] for k in range(40)]
