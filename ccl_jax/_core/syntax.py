@@ -11,17 +11,21 @@ import threading
 import warnings
 from typing import Any
 
+from ccl_jax._core import garbage
+
 # These fields follow from a node's position in the tree, or describe only how it was written.
 _IGNORED_FIELDS = ("ctx", "kind", "type_comment", "type_ignores")
 
-# The parser of Python 3.11 fails if several threads use it at once.
+# The parser of Python 3.11 fails if another thread uses it in the meantime, as NumPy does to read a
+# file. Threads can only switch there during a garbage collection.
 _PARSING = threading.Lock()
 
 
 def parse(source: bytes) -> ast.Module | None:
     """Returns the syntax tree, or None for a compiled module or invalid code."""
     try:
-        with _PARSING, warnings.catch_warnings(action="ignore"):  # Importing the code reports them.
+        # Importing the code reports its warnings.
+        with _PARSING, garbage.uncollected(), warnings.catch_warnings(action="ignore"):
             return ast.parse(source)
     except (SyntaxError, ValueError, RecursionError):
         return None

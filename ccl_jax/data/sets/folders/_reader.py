@@ -4,10 +4,10 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import gc
 import pathlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
+from ccl_jax._core import garbage
 from ccl_jax.data.sets import column_names, spelling
 from ccl_jax.data.sets.file_names import File, composed, part_of, suffixes
 from ccl_jax.data.sets.folders import (
@@ -43,19 +43,8 @@ from ccl_jax.data.sets.folders._validate import check_patients, check_training_c
 _OUTSIDE = "files outside the site folders"
 
 
-@contextlib.contextmanager
-def _without_garbage_collection() -> Iterator[None]:
-    """The collector would scan the rows of a large folder repeatedly, although all are in use."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-@_without_garbage_collection()
+# The collector would scan the rows of a large folder repeatedly, although all are in use.
+@garbage.uncollected()
 def find(root: pathlib.Path, layout: Layout, names: Sequence[str] | None = None) -> Found:
     """Lists a folder as one dataset. `names` are the classes of a published dataset."""
     manifest = read_with_advice(functools.partial(_read_pooled, names=names), root, layout)
@@ -75,19 +64,19 @@ def find_published(
     return found._replace(notes=(*found.manifest.notes, *on_skipped))
 
 
-@_without_garbage_collection()
+@garbage.uncollected()
 def find_site(root: pathlib.Path, layout: Layout) -> Found:
     """Lists the folder of one site, which may lack classes that other sites have."""
     return _images.pooled(read_with_advice(_read_site, root, layout, fewest_classes=1))
 
 
-@_without_garbage_collection()
+@garbage.uncollected()
 def find_sites(root: pathlib.Path, layout: Layout) -> dict[str, Found]:
     """Lists the images of a folder by site. Images without sites form a single site."""
     return _images.of_sites(read_manifest(root, layout))
 
 
-@_without_garbage_collection()
+@garbage.uncollected()
 def find_several(
     root: pathlib.Path, layout: Layout, folders: Callable[[], Sequence[pathlib.Path]]
 ) -> dict[str, Found]:
@@ -106,7 +95,7 @@ def find_several(
     return _images.of_sites(read_with_advice(read, root, layout))
 
 
-@_without_garbage_collection()
+@garbage.uncollected()
 def read_manifest(root: pathlib.Path, layout: Layout) -> Manifest:
     """Returns the manifest of a folder, with training images and own or shared test images by site."""
     return read_with_advice(_read_sites, root, layout)
