@@ -3,7 +3,7 @@
 The rounds of a step are the longest chain of messages that wait for each other. Messages that are sent
 before any of them is read travel together, in one round. A message that is sent after another has been
 read may depend on it, and takes a further round. A reply follows the messages that were passed to
-`gather` or `cross`.
+`gather` or `cross`. An all-reduce shares its rounds with nothing else.
 """
 
 import zlib
@@ -89,12 +89,13 @@ class Accounts:
 
     def mix(self, names: tuple[str, ...]) -> None:
         """Waits until the named messages have been mixed."""
-        rounds = np.array([self._hop * self._network.gossip_steps, all_reduce_rounds(self._agents)])
+        rounds = np.array([self._hop * self._network.gossip_steps, 0])
         self._now = np.maximum(self._now, self._arrival(names, rounds))
         self._operations.append(_timeline.Wait(names, mixes=True))
 
     def mix_exactly(self, size: int, when: jax.Array) -> None:
         """Counts the all-reduce that replaces a mix if `when` is True."""
+        self._now = self._now + np.array([0, all_reduce_rounds(self._agents)])
         messages = jnp.where(when, 1, jnp.zeros_like(self._ids))
         column = self._enter(all_reduce_bytes(size, self._agents), messages)
         self._operations.append(_timeline.AllReduce(column))

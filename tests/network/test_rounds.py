@@ -62,6 +62,16 @@ def test_models_for_a_loss_follow_the_all_reduce_of_a_merge():
     assert result["communication_rounds"] == result["modelled_seconds"] == (6 + 1) * result["steps"]
 
 
+def test_the_all_reduces_of_a_merge_follow_each_other():
+    speeds = ccl_jax.Speeds(latency_ms=1000)
+    comm = Network(graphs.make("ring", 4), average_from=0, speeds=speeds).round(0)
+    x = jnp.arange(4.0)
+    for message in [comm.send("models", x), comm.send("trackers", x)]:
+        comm.mix(message)
+    traffic = comm.traffic()
+    assert int(traffic.rounds[0]) == ccl_jax.Clock().after(traffic).seconds == 2 * 6
+
+
 def test_a_message_can_be_mixed_inside_control_flow():
     @jax.jit
     def step(x, number):

@@ -18,6 +18,7 @@ from ccl_jax.data import datasets
 from ccl_jax.models import hub
 from ccl_jax.models.finetuning import Pixels
 from ccl_jax.models.vit import ViT
+from ccl_jax.runs.adapters.images import own_images
 from ccl_jax.runs.api import check_settings, prepare
 from ccl_jax.runs.fine_tuning import backbones
 from ccl_jax.runs.preparation import check_directory
@@ -216,6 +217,12 @@ def test_the_backbone_runs_once_for_all_agents(config, tmp_path, monkeypatch):
     run.logits_of_all_agents(np.zeros((50, 8, 8, 1), np.uint8))
     jax.effects_barrier()
     assert sum(passes) == 50
+
+
+@pytest.mark.parametrize(("dp_epsilon", "lr"), [(None, 0.001), (3.0, 0.1)])
+def test_own_images_get_the_default_rate_of_fine_tuning(config, dp_epsilon, lr):
+    config = config.replace(train="lora:2:1", dp_epsilon=dp_epsilon, lambda_m=0.0, lambda_d=0.0)
+    assert own_images.fit(config, {"lr"})[0].lr == lr
 
 
 def test_the_default_rate_keeps_the_features_and_a_stored_run_keeps_its_rate(config, tmp_path):

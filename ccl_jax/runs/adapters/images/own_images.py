@@ -9,8 +9,8 @@ from collections.abc import Collection
 from ccl_jax.data import feeds
 from ccl_jax.data.dataset import Dataset, StreamedDataset
 from ccl_jax.devices import hosts
-from ccl_jax.models import finetuning, pretrained
-from ccl_jax.runs.adapters.images import divide, sources
+from ccl_jax.models import pretrained
+from ccl_jax.runs.adapters.images import ImageProblem, divide, sources
 from ccl_jax.runs.config import Config
 from ccl_jax.runs.preparation import as_begun, stored_run
 
@@ -52,7 +52,7 @@ def fit(config: Config, free: Collection[str]) -> tuple[Config, Dataset | Stream
     # At 0.02 LeNet-5 falls to chance on more of the small sets.
     lr = 0.01 if lenet else 0.05
     if pretrained.source_of(config.model):
-        lr = finetuning.learning_rate(config.train)
+        lr = ImageProblem.fine_tuning_rate(config)
     chosen |= {"lr": lr, "epochs": max(FEWEST_EPOCHS, -(-STEPS // steps))}
     chosen = {name: value for name, value in chosen.items() if name in free}
     if chosen:
