@@ -3,6 +3,7 @@
 parallel             the `Plan` that divides the agents among devices
 hosts, gpus          several processes, and the GPUs of each
 environment, memory  JAX's settings, the compilation cache and the allocator
+compilation          a `jax.jit` for programs that run only briefly
 """
 
 from ccl_jax._core import lazy

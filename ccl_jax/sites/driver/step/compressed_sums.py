@@ -1,6 +1,5 @@
 """The messages that carry the parts of a sum, with or without compression."""
 
-import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
@@ -9,13 +8,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from ccl_jax.devices.compilation import quick_jit
 from ccl_jax.network import Layout, Piecewise, low_bit
 from ccl_jax.network.compression import Compressor
 from ccl_jax.network.low_bit import Codec
 from ccl_jax.sites._transport.formats import Arrays, Spec
-
-# On a CPU, these halve the seconds that the codec compiles for each shape, and do not slow it down.
-_CPU_OPTIONS = {"xla_cpu_use_fusion_emitters": False, "xla_backend_optimization_level": 1}
 
 Convert = Callable[[list[np.ndarray]], list[np.ndarray]]
 
@@ -108,15 +105,9 @@ def _as_bytes(
 
 @functools.cache
 def _compiled_codec() -> tuple[Callable[..., Any], Callable[..., Any]]:
-    """Returns `low_bit.encode` and `low_bit.decode`, with `_CPU_OPTIONS` if XLA accepts them."""
-    if jax.default_backend() == "cpu":
-        jit = functools.partial(jax.jit, compiler_options=_CPU_OPTIONS)
-        with contextlib.suppress(jax.errors.JaxRuntimeError):
-            jit(lambda: 0).lower().compile()
-            return jit(low_bit.encode, static_argnums=(1, 2)), jit(
-                low_bit.decode, static_argnums=(2, 3, 4)
-            )
-    return low_bit.encode, low_bit.decode
+    """On a CPU, this halves the compilation for each shape, and does not slow the codec down."""
+    encode = quick_jit(low_bit.encode, level=1, static_argnums=(1, 2))
+    return encode, quick_jit(low_bit.decode, level=1, static_argnums=(2, 3, 4))
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.linalg
 
-from ccl_jax import lowering
+from ccl_jax.devices.compilation import quick_jit
 from ccl_jax.training.library.pytorch.reference import Padding, Reference, Results
 from ccl_jax.training.library.pytorch.skeleton import Mode, Skeleton
 from ccl_jax.training.library.speed import with_fast_convolutions
@@ -33,8 +33,6 @@ _NOISE = 0.05
 # Rounding can move an activation across a kink, such as that of ReLU, and so change all gradients. That
 # does not recur at slightly different parameters, but a real difference does.
 _ATTEMPTS = 5
-# The programs run only a few times.
-_FAST_COMPILATION = {"xla_backend_optimization_level": 0, "xla_cpu_use_fusion_emitters": False}
 
 
 class _Trial(NamedTuple):
@@ -83,8 +81,7 @@ class _Comparison:
         self._skeleton, self._frozen, self._inputs = skeleton, frozen, inputs
         params, buffers = variables
         self._reference = Reference(skeleton, {**frozen, **params, **buffers}, list(params))
-        options = _FAST_COMPILATION if lowering.platform() == "cpu" else None
-        self._run = jax.jit(self._in_jax, static_argnums=0, compiler_options=options)
+        self._run = quick_jit(self._in_jax, level=0, static_argnums=0)
         dtypes = [x.dtype for x in (*frozen.values(), *params.values()) if _is_float(x)]
         self._tolerance = max(TOLERANCE, *(10 * float(jnp.finfo(x).eps) for x in dtypes))
 
