@@ -38,7 +38,7 @@ from ccl_jax.devices import hosts
 from ccl_jax.training import class_metrics, jackknife, scores
 from ccl_jax.training.device_rows import CONSENSUS
 from ccl_jax.training.evaluator import Evaluator, Results
-from ccl_jax.training.metrics import UNDEFINED, Metric
+from ccl_jax.training.metrics import UNDEFINED, Metric, of_key
 from ccl_jax.training.scorer import Rows, Variables
 from ccl_jax.training.scores import Scores, Totals
 
@@ -48,6 +48,9 @@ _MIN_SAMPLE = 8
 
 # Multiples of 1, 2 and 5 in which people count.
 _INTERVALS = tuple(step * 10**power for power in range(6) for step in (1, 2, 5))
+
+# The endings of the keys that weight the accuracy on each class.
+_WEIGHTED_BY_CLASS = ("_own_distribution", "_classes")
 
 Measured = tuple[Scores, class_metrics.Counts]
 """The metrics of one model, and its counts by class."""
@@ -188,7 +191,7 @@ class Evaluation:
                 by_part = zip(*self._of_all_models(results, measure, part_of), strict=True)
                 without_part = [self._on_all_examples(*measured) for measured in by_part]
         if test.clients is None:
-            return jackknife.of_keys(without_part)
+            return self._to_store(without_part, results, ranks)
         cells = test.clients * count + part_of
         if prefix == "own" and not is_coarse:
             by_client("consensus", results.of_consensus(cells), self._by_client)
@@ -197,15 +200,7 @@ class Evaluation:
             by_client(prefix, rows, self._own)
             for part, rest in without_each(rows, np.flatnonzero(self._owners != CONSENSUS)).items():
                 without_part[part] |= self._pooled(prefix, rest)
-        # The worst value is that of one client, so its parts must be large enough at every client.
-        fewest = min(len(np.unique(ranks[x])) for x in self._by_client.values())
-        parts = min(count, jackknife.count_parts(fewest))
-        found = jackknife.of_keys(without_part)
-        for key in [key for key in found if key.endswith("_worst")]:
-            values = found.pop(key)
-            if fewest >= jackknife.SMALLEST_PART * parts:
-                found[key] = jackknife.merged(values, parts).tolist()
-        return found
+        return self._to_store(without_part, results, ranks)
 
     def by_example(self, results: Results) -> dict[str, np.ndarray]:
         """Returns each example's value and weight in the metrics that are means over examples."""
@@ -231,6 +226,38 @@ class Evaluation:
             key = "personal_accuracy_own_distribution"
             recorded |= _weighted(key, self._class_counts(after), class_counts)
         return recorded, after
+
+    def _to_store(
+        self, without_part: Sequence[Scores], results: Results, ranks: np.ndarray
+    ) -> dict[str, list[float]]:
+        stored = {
+            key: jackknife.to_store(values, self._effective_size(key, results, ranks))
+            for key, values in jackknife.of_keys(without_part).items()
+        }
+        return {key: values for key, values in stored.items() if values}
+
+    def _effective_size(self, key: str, results: Results, ranks: np.ndarray) -> int:
+        """The examples of a rare class or of a small client can weigh far more than the others."""
+        metric, means = of_key(key, self._metrics), results.of_consensus().means
+        labels = self._test.labels if self.evaluator.scorer.num_classes else None
+
+        def weights(positions: np.ndarray) -> np.ndarray:
+            if metric and metric.name in means and not key.endswith(_WEIGHTED_BY_CLASS):
+                return means[metric.name][1][positions]
+            if labels is None:
+                return np.ones(len(positions))
+            _, classes, sizes = np.unique(
+                labels[positions], return_inverse=True, return_counts=True
+            )
+            return 1 / sizes[classes]
+
+        is_over_clients = key.endswith(("_mean", "_worst")) and not key.startswith("local_")
+        subsets = self._by_client.values() if is_over_clients else [np.arange(len(ranks))]
+        sizes = [
+            jackknife.effective_size(ranks[x], own) for x in subsets if (own := weights(x)).any()
+        ]
+        # The worst value is that of one client, but a mean counts all of them equally.
+        return min(sizes, default=1) * (1 if key.endswith("_worst") else max(1, len(sizes)))
 
     def _on_other_data(self, prefix: str, results: Results) -> Scores:
         if (counts := self.agents.class_counts) is not None:

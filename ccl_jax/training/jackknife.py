@@ -14,7 +14,7 @@ FEW_PARTS, MANY_PARTS = 10, 50
 """The usual numbers of parts. Each of the few is a union of some of the many."""
 
 SMALLEST_PART = 5
-"""Pseudo-values may be published, so a stored part has at least so many examples or groups."""
+"""Pseudo-values may be published, so a stored part has at least this `effective_size`."""
 
 KEY = "on_test_parts"
 """The entry of a summary with the pseudo-values of each key."""
@@ -33,6 +33,17 @@ def ranks(size: int, groups: np.ndarray | None, clients: np.ndarray | None = Non
 def count_parts(units: int, is_cheap: bool = True) -> int:
     """Returns the number of parts for so many examples or groups, and for a metric of some cost."""
     return MANY_PARTS if is_cheap and units >= SMALLEST_PART * MANY_PARTS else min(units, FEW_PARTS)
+
+
+def effective_size(ranks: np.ndarray, weights: np.ndarray) -> int:
+    """Returns how many of the heaviest example have the weight of all, but at most the groups."""
+    return min(round(weights.sum(dtype=float) / weights.max()), len(np.unique(ranks)))
+
+
+def to_store(pseudo_values: Sequence[float], size: int) -> list[float]:
+    """Merges parts so that no example dominates one. Returns [] if the `effective_size` is too small."""
+    parts = min(len(pseudo_values), count_parts(size))
+    return merged(pseudo_values, parts).tolist() if size >= SMALLEST_PART * parts else []
 
 
 def of(without_part: np.ndarray) -> np.ndarray:

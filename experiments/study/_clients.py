@@ -6,6 +6,7 @@ from typing import Any
 from ccl_jax import tasks
 from ccl_jax.runs.config import BY_CLIENT, Config
 from ccl_jax.runs.reporting import statistics
+from ccl_jax.training import jackknife
 from experiments.study import inputs, scores
 from experiments.study._quantities import Quantity
 from experiments.study.outcome import Outcome, Table, as_table, lost
@@ -98,7 +99,8 @@ def caption(outcome: Outcome) -> str:
     text = (
         f"The {quality.with_unit(quality.name)} on each client's test examples, with {model}: "
         "mean ± standard deviation over the seeds that did not diverge. A dash marks an "
-        f"undefined value. The numbers of test examples are {listed}."
+        f"undefined value, or a client with fewer than {jackknife.SMALLEST_PART} test examples. "
+        f"The numbers of test examples are {listed}."
     )
     if shared:
         names = ", ".join(sorted(shared))

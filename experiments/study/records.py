@@ -8,7 +8,8 @@
     classes    how many there are, which makes chance; older records and those of tasks have none
     metrics    of a task: the name, direction, unit and declared chance level of each metric
     chance     of a task: the chance level of each key
-    clients    of a task: each client's agent, number of test examples, and metrics on these
+    clients    of a task: each client's agent, number of test examples, and metrics on these if they
+               are at least five
     sampled_agents  of a task: the number of agents that the local values cover, unless these are all
     independent_test_examples  the number of test examples, or of their groups; not in earlier records
     on_test_parts  the pseudo-values of the final metrics, see `jackknife`; private runs have none for
@@ -20,7 +21,7 @@
     cost       floating-point operations and communication rounds (`exchanges`) of a step, for
                `timer`; records of format 1 and 2 have an estimate of the rounds, and `flops` is
                null if they could not be counted
-    samples_by_agent_and_class
+    samples_by_agent_and_class  not in private runs, which also omit their training losses
     made_with  versions, device, processor, settings of JAX, commit and date; a commit ending in "-dirty"
                had changed Python or TOML files, in the oldest records any file; `package_code` is a
                checksum of the package's code, since format 8, and `shared_code` omits its components;
@@ -78,6 +79,9 @@ Record = dict[str, Any]
 
 # A record omits these entries of `made_with`. Its own `inputs` are only those that a study compares.
 _NOT_KEPT = ("command", "inputs")
+
+# The entries of a client that are not scores.
+_CLIENT_FACTS = ("agent", "test_examples", "evaluated_with")
 
 # Ends the name of a run's directory that waits for a new one.
 _OLD = ".old"
@@ -194,6 +198,9 @@ def of(
     key = "local_accuracy_mean" if config.task is None else "local_loss_mean"
     evaluated = [row for row in rows if row.get(key) is not None]
     curves = {name: [row.get(name) for row in evaluated] for name in plan.curve_keys(config)}
+    is_private = config.dp_epsilon is not None
+    if is_private:
+        ends, curves = _without_training_statistics(ends), _without_training_statistics(curves)
     trained = config.replace(batch_size=directory.settings()["batch_size"])
     if (stored := task_file.read(directory)) is None:
         info = DatasetInfo.from_json(directory.read_json("dataset.json"))
@@ -223,7 +230,7 @@ def of(
             "rows": {name: [*map(_short, own)] for name, own in curves.items() if {*own} - {None}},
             "cost": {"flops": operations, "exchanges": rounds_per_step},
             **({"is_asynchronous": True} if is_asynchronous(config.algorithm) else {}),
-            **({"samples_by_agent_and_class": counts} if has_classes else {}),
+            **({"samples_by_agent_and_class": counts} if has_classes and not is_private else {}),
             "made_with": made_with
             | {
                 "cpu": f"{machine.cpu_name()}, {os.cpu_count()} cores",
@@ -241,11 +248,23 @@ def is_asynchronous(algorithm: str) -> bool:
     return bool(method and method.capabilities and method.capabilities.how == "events")
 
 
+def _without_training_statistics(values: Record) -> Record:
+    """Omits the statistics of the training data, which have no noise. Records may be published."""
+    losses = [f"{name}{ending}" for name in plan.losses_recorded() for ending in ("", "_mean")]
+    exact = {"train_loss", "cross_entropy", "train_accuracy", "label_divergence", *losses}
+    by_class_counts = ("_own_distribution", "_classes")
+    return {k: v for k, v in values.items() if k not in exact and not k.endswith(by_class_counts)}
+
+
+def _describe_client(results: Record) -> Record:
+    """The scores of a client with very few test examples would be those of single examples."""
+    if results["test_examples"] < jackknife.SMALLEST_PART:
+        return {key: value if key in _CLIENT_FACTS else None for key, value in results.items()}
+    return {key: _short(value) for key, value in results.items()}
+
+
 def _describe_task(stored: task_file.TaskFile, summary: dict[str, Any]) -> Record:
-    clients = {
-        name: {key: _short(value) for key, value in results.items()}
-        for name, results in summary.get("clients", {}).items()
-    }
+    clients = {name: _describe_client(x) for name, x in summary.get("clients", {}).items()}
     return {
         "metrics": [metric.to_json() for metric in stored.metrics],
         "chance": {key: _short(level) for key, level in stored.chance.items()},

@@ -58,16 +58,32 @@ def test_no_part_has_few_examples_and_a_private_run_keeps_less(
     assert (tmp_path / "run/test_examples.npz").exists() == (not settings)
 
 
-@pytest.mark.parametrize(("small", "parts"), [(40, None), (60, 10), (250, 50)])
-def test_the_worst_client_has_no_part_with_few_examples(small, parts, registries):
+@pytest.mark.parametrize(
+    ("small", "of_mean", "of_worst"), [(2, 0, 0), (40, 10, 0), (60, 10, 10), (250, 50, 50)]
+)
+def test_no_example_of_a_small_client_dominates_a_part(small, of_mean, of_worst, registries):
     x = np.random.default_rng(0).normal(size=(300 + small, 2))
     clients = np.repeat([0, 1], [300, small])
     data = ccl_jax.tasks.TaskData((x, x[:, 0] > 0), (x + 0.1, x[:, 0] > 0), clients, clients)
     ccl_jax.tasks.register("signs", model=nn.Dense(2))(lambda data_dir: data)
     config = ccl_jax.Config(task="signs", agents=2, epochs=1, devices=1, quiet=True)
     stored = ccl_jax.train(config, save=False)[jackknife.KEY]
-    assert len(stored["own_loss_mean"]) == 50
-    assert {len(x) for key, x in stored.items() if key.endswith("_worst")} == {parts} - {None}
+    assert len(stored["own_loss_pooled"]) == len(stored["local_loss_mean"]) == 50
+    for key in ("own_loss", "own_accuracy", "consensus_loss", "consensus_accuracy"):
+        assert len(stored.get(f"{key}_mean", ())) == of_mean
+        assert len(stored.get(f"{key}_worst", ())) == of_worst
+
+
+@pytest.mark.parametrize(("rare", "parts"), [(5, 0), (25, 10), (125, 50)])
+def test_no_example_of_a_rare_class_dominates_a_part(rare, parts, registries):
+    x, y = np.random.default_rng(0).normal(size=(300, 2)), np.arange(300) < rare
+    data = ccl_jax.tasks.TaskData((x, y), (x + 0.1, y))
+    metrics = ["balanced_accuracy", "accuracy"]
+    ccl_jax.tasks.register("rare", model=nn.Dense(2), metrics=metrics)(lambda data_dir: data)
+    config = ccl_jax.Config(task="rare", agents=2, epochs=1, devices=1, quiet=True)
+    stored = ccl_jax.train(config, save=False)[jackknife.KEY]
+    assert len(stored["consensus_accuracy"]) == 50
+    assert len(stored.get("consensus_balanced_accuracy", ())) == parts
 
 
 def test_test_groups_stay_whole_and_are_not_trained_on(registries):

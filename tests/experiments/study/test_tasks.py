@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from flax import linen as nn
 from matplotlib.figure import Figure
 
 from ccl_jax import load_run, tasks
@@ -474,6 +475,7 @@ def test_a_tuned_study_of_a_task_and_its_report_without_the_data(monkeypatch):
     assert [metric["unit"] for metric in final["metrics"]] == ["days", "", ""]
     assert final["chance"]["own_r_worst"] == 0
     assert list(final["clients"]) == ["a", "b", "c", "d"] and final["clients"]["c"]["r"] is None
+    assert final["clients"]["c"]["error"] is None and final["clients"]["b"]["error"] > 0
     assert {"data line", "task line"} <= final["inputs"].keys()
     # A gradient is three forward passes, each with one multiply-add for every example of a batch.
     assert final["cost"]["flops"] == 3 * 2 * 32
@@ -486,6 +488,29 @@ def test_a_tuned_study_of_a_task_and_its_report_without_the_data(monkeypatch):
         "| method | runs | client a | client b | client c |",
         "a: 6; b: 5; c: 1; d: 0.",
     )
+
+
+def test_the_record_of_a_private_run_has_no_statistics_of_its_training_data(monkeypatch):
+    x = np.random.default_rng(0).normal(size=(200, 2))
+    data = tasks.TaskData(*((rows, rows[:, 0] > 0) for rows in np.split(x, 2)))
+    tasks.register("signs", model=nn.Dense(2))(lambda data_dir: data)
+    Path("mine.toml").write_text(
+        'seeds = [0]\n[settings]\ntask = "signs"\nagents = 2\nepochs = 1\ndevices = 1\n'
+        "[methods]\nplain = {}\nprivate = { dp_epsilon = 3 }\n"
+    )
+    flags = ["--study=mine.toml", "--results=results"]
+    assert command.main(["study", *flags]) == 0
+    plain, private = map(json.dumps, records.read(Path("results/mine-signs/runs.jsonl")))
+    for key in (
+        "samples_by_agent_and_class",
+        "cross_entropy",
+        "train_accuracy",
+        "label_divergence",
+    ):
+        assert key in plain and key not in private
+
+    monkeypatch.setattr(figure_files, "write", lambda drawing, file: None)
+    assert report.main(["report", *flags]) == 0
 
 
 @pytest.mark.slow
