@@ -26,14 +26,38 @@ from experiments.study.outcome import Outcome
 MANUAL = [sources.ROOT / "README.md", *sorted(sources.ROOT.glob("docs/*.md"))]
 
 
-def interval(gains, accuracies):
-    """Formats gains by seed between methods with two mean accuracies on 10,000 images, in percent."""
-    shares = (100 * np.array(accuracies) + 1) / 10_002
-    of_images = 100 * stats.norm.ppf(0.975) * np.sqrt(np.sum(shares * (1 - shares)) / 10_002)
-    mean = np.mean(gains)
-    margin = np.hypot(stats.ttest_1samp(gains, 0).confidence_interval().high - mean, of_images)
-    mean, low, high = (f"{x:+.2f}" for x in (mean, mean - margin, mean + margin))
-    return f"{mean} [{low}, {high}] bound".replace("-", "−")
+def gains_of_ccl(folders):
+    """Returns each dataset's share of CCL's mean gain in points, `[seeds, parts of the test set]`."""
+    runs = {
+        run["id"]: run
+        for folder in folders
+        for run in sources.read(f"paper_reduced-{folder}/runs.jsonl")
+        if run.get("on_test_parts")  # Only the final runs of CCL and its baseline have them.
+    }
+    gains = collections.defaultdict(lambda: np.zeros((3, 50)))
+    for run in runs.values():
+        parts = np.array(run["on_test_parts"]["consensus_accuracy"])
+        parts += (
+            run["summary"]["consensus_accuracy"] - parts.mean()
+        )  # Their sizes can differ by one.
+        sign = 1 if "lambda_m" in run["settings"] else -1
+        gains[run["settings"]["dataset"]][run["seed"] - 123] += sign * 100 * parts
+    grid_points = len(runs) / (2 * 3)
+    return [total / grid_points for total in gains.values()]
+
+
+def margin_by_analysis_of_variance(gains):
+    seeds, parts = gains.shape
+    residuals = gains - gains.mean(axis=0) - gains.mean(axis=1, keepdims=True) + gains.mean()
+    of_residuals = np.sum(residuals**2) / ((seeds - 1) * (parts - 1))
+    of_parts = max(gains.mean(axis=0).var(ddof=1) - of_residuals / seeds, 0)
+    of_seeds = stats.ttest_1samp(gains.mean(axis=1), 0).confidence_interval().high - gains.mean()
+    return np.hypot(of_seeds, stats.t.ppf(0.975, parts - 1) * np.sqrt(of_parts / parts))
+
+
+def interval(mean, margin, digits=2):
+    low, high = (f"{x:+.{digits}f}" for x in (mean - margin, mean + margin))
+    return f"[{low}, {high}]".replace("-", "−")
 
 
 def test_all_pages_are_up_to_date():
@@ -64,17 +88,8 @@ def test_the_manual_has_no_typed_table_of_measurements():
 
 def test_the_table_the_report_and_the_command_agree_with_scipy(tmp_path, capsys):
     folder = sources.RESULTS / "paper_reduced-cifar10"
-    gains = collections.defaultdict(float)
-    totals = collections.defaultdict(float)
-    for run in sources.read(f"{folder.name}/runs.jsonl"):
-        settings = run["settings"]
-        # Records omit default settings, such as the algorithm QG-DSGDm-N.
-        if not settings.keys() & {"algorithm", "validation"} and settings["lr"] == 0.3:
-            percent = 100 * run["summary"]["consensus_accuracy"] if run["status"] == "done" else 10
-            gains[run["seed"]] += percent if "lambda_m" in settings else -percent
-            totals["lambda_m" in settings] += percent
-    means = np.array(list(gains.values())) / 8  # Four graphs and two alphas.
-    effect = interval(means, [total / 24 for total in totals.values()])
+    (gains,) = gains_of_ccl(["cifar10"])
+    effect = f"{gains.mean():+.2f} {interval(gains.mean(), margin_by_analysis_of_variance(gains))}"
 
     header, rows = accuracy.ccl_effect()
     assert rows[0][header.index("consensus model")] == effect
@@ -82,6 +97,22 @@ def test_the_table_the_report_and_the_command_agree_with_scipy(tmp_path, capsys)
     shutil.copytree(folder, tmp_path / folder.name)
     assert paper.main(["paper", "--row=cifar10", "--tables", f"--results={tmp_path}"]) == 0
     assert f"consensus accuracy: {effect}" in capsys.readouterr().out
+
+
+def test_a_bootstrap_confirms_the_interval_of_the_readme():
+    datasets = gains_of_ccl(["cifar10", "cifar10-rings", "cifar100", "imagenette", "pacs"])
+    mean, margin = sum(datasets).mean(), margin_by_analysis_of_variance(sum(datasets))
+    assert accuracy.ccl_effect()[1][-1][3] == f"{mean:+.2f} {interval(mean, margin)}"
+    for page in ("README.md", "docs/results.md"):
+        assert (
+            f"interval is {interval(mean, margin, digits=1)}" in (sources.ROOT / page).read_text()
+        )
+
+    rng = np.random.default_rng(0)
+    seeds = rng.integers(3, size=(20_000, 3, 1))
+    resampled = sum(x[seeds, rng.integers(50, size=(20_000, 1, 50))] for x in datasets)
+    standard_error = resampled.mean(axis=(1, 2)).std()
+    assert stats.t.ppf(0.975, 2) * standard_error == pytest.approx(margin, rel=0.15)
 
 
 def test_the_effect_of_ccl_pools_the_distinct_grid_points_of_complete_rows(monkeypatch):
