@@ -29,8 +29,8 @@ def write(
     rows.append((f"mean of {mean.included} grid points", mean.difference, None))
     rows += _rows(others or {}, metric)
 
-    figure = plots.new_figure(figsize=(10, 1.3 + 0.27 * len(rows)), layout="constrained")
-    axes, table = figure.subplots(1, 2, sharey=True, width_ratios=(1, 1))
+    figure = plots.new_figure(figsize=(12, 1.3 + 0.27 * len(rows)), layout="constrained")
+    axes, table = figure.subplots(1, 2, sharey=True, width_ratios=(2, 3))
     low, high = verdict.CLAIMED_POINTS
     axes.axvspan(
         low, high, color=plots.COLORS[1], alpha=0.2, label="the paper's claim at full size"
@@ -43,7 +43,8 @@ def write(
         axes.plot(100 * difference.mean, y, marker, color=color, markersize=5)
         cells.append([difference.text(), str(difference.n), *(f"{x:.2f}×" for x in costs or ())])
     for y, texts in enumerate(cells, start=-1):
-        for x, text in zip((0.46, 0.6, 0.85, 1.0), texts, strict=False):
+        table.text(0, y, texts[0], va="center")
+        for x, text in zip((0.68, 0.87, 1.0), texts[1:], strict=False):
             table.text(x, y, text, ha="right", va="center")
     table.set_axis_off()
     axes.set_yticks(range(len(rows)), [label for label, _, _ in rows])
