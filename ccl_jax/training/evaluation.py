@@ -49,8 +49,8 @@ _MIN_SAMPLE = 8
 # Multiples of 1, 2 and 5 in which people count.
 _INTERVALS = tuple(step * 10**power for power in range(6) for step in (1, 2, 5))
 
-# The endings of the keys that weight the accuracy on each class.
-_WEIGHTED_BY_CLASS = ("_own_distribution", "_classes")
+WEIGHTED_BY_CLASS = ("_own_distribution", "_classes")
+"""The endings of the keys that weight the accuracy on each class as in the training data."""
 
 Measured = tuple[Scores, class_metrics.Counts]
 """The metrics of one model, and its counts by class."""
@@ -242,7 +242,7 @@ class Evaluation:
         labels = self._test.labels if self.evaluator.scorer.num_classes else None
 
         def weights(positions: np.ndarray) -> np.ndarray:
-            if metric and metric.name in means and not key.endswith(_WEIGHTED_BY_CLASS):
+            if metric and metric.name in means and not key.endswith(WEIGHTED_BY_CLASS):
                 return means[metric.name][1][positions]
             if labels is None:
                 return np.ones(len(positions))

@@ -252,8 +252,7 @@ def _without_training_statistics(values: Record) -> Record:
     """Omits the statistics of the training data, which have no noise. Records may be published."""
     losses = [f"{name}{ending}" for name in plan.losses_recorded() for ending in ("", "_mean")]
     exact = {"train_loss", "cross_entropy", "train_accuracy", "label_divergence", *losses}
-    by_class_counts = ("_own_distribution", "_classes")
-    return {k: v for k, v in values.items() if k not in exact and not k.endswith(by_class_counts)}
+    return {k: v for k, v in values.items() if k not in exact and not k.endswith(WEIGHTED_BY_CLASS)}
 
 
 def _describe_client(results: Record) -> Record:
