@@ -240,10 +240,14 @@ class Evaluation:
         """The examples of a rare class or of a small client can weigh far more than the others."""
         metric, means = of_key(key, self._metrics), results.of_consensus().means
         labels = self._test.labels if self.evaluator.scorer.num_classes else None
+        class_weights = np.array(self.evaluator.task.class_weights)
 
         def weights(positions: np.ndarray) -> np.ndarray:
             if metric and metric.name in means and not key.endswith(WEIGHTED_BY_CLASS):
-                return means[metric.name][1][positions]
+                of_examples = means[metric.name][1][positions]
+                if metric.name == "loss" and class_weights.size and labels is not None:
+                    return of_examples * class_weights.take(labels[positions], mode="clip")
+                return of_examples
             if labels is None:
                 return np.ones(len(positions))
             _, classes, sizes = np.unique(

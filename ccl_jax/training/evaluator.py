@@ -100,7 +100,7 @@ class Evaluator:
       together: The result of `device_rows.models_at_once`.
 
     Attributes:
-      examples: The argument.
+      task: The argument, and so is `examples`.
       scorer: Computes the metrics from totals.
     """
 
@@ -116,7 +116,7 @@ class Evaluator:
         together: int = 1,
     ) -> None:
         self._arguments = (task, shapes, frozen, metrics, batch_size)
-        self.examples, self._plan = examples, plan or Plan()
+        self.task, self.examples, self._plan = task, examples, plan or Plan()
         self._frozen = self._plan.copy_to_all(frozen)
         self._variables = device_rows.with_frozen(shapes, self._frozen)
         self._is_per_example = task.loss_fn is None and task.bind(frozen).per_sample

@@ -70,6 +70,7 @@ from ccl_jax.runs.reporting.statistics import TEST_SIZE
 from ccl_jax.runs.storage import formats, permissions, task_file
 from ccl_jax.runs.storage.directory import RunDirectory, plain
 from ccl_jax.training import jackknife
+from ccl_jax.training.evaluation import WEIGHTED_BY_CLASS
 from ccl_jax.training.loop import Diverged
 from experiments import flops
 from experiments._support import machine

@@ -81,9 +81,10 @@ def test_no_example_of_a_rare_class_dominates_a_part(rare, parts, registries):
     metrics = ["balanced_accuracy", "accuracy"]
     ccl_jax.tasks.register("rare", model=nn.Dense(2), metrics=metrics)(lambda data_dir: data)
     config = ccl_jax.Config(task="rare", agents=2, epochs=1, devices=1, quiet=True)
-    stored = ccl_jax.train(config, save=False)[jackknife.KEY]
+    stored = ccl_jax.train(config.replace(class_weights="balanced"), save=False)[jackknife.KEY]
     assert len(stored["consensus_accuracy"]) == 50
-    assert len(stored.get("consensus_balanced_accuracy", ())) == parts
+    for key in ("consensus_balanced_accuracy", "consensus_loss"):
+        assert len(stored.get(key, ())) == parts
 
 
 def test_test_groups_stay_whole_and_are_not_trained_on(registries):
