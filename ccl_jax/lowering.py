@@ -16,13 +16,15 @@ evaluation shows together (`ccl_jax.training.evaluation`).
 `ccl_jax.models.plain_layers` replaces the optimized layers with plain `jax.lax` operations.
 """
 
+import collections
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.experimental.xla_metadata import set_xla_metadata
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
@@ -43,6 +45,8 @@ _COLOURS = 4
 _CACHED_BYTES = 1 << 24
 # Rows with fewer numbers do not fill a vector register.
 _SHORT_ROW = 8
+# A kernel of its own is one more pass over memory, which pays for so many parts of equal width.
+_SHARES_KERNEL = 4
 
 
 def platform() -> str:
@@ -157,6 +161,29 @@ def in_one_call(fn: Callable[..., Any], *trees: Any) -> Any:
     """
     results = jax.jit(fn)(*trees)
     return set_xla_metadata(results, inlineable="false") if uses_cpu_kernels() else results
+
+
+def split_columns(x: jax.Array, widths: Sequence[int]) -> list[jax.Array]:
+    """Splits the last axis into parts of these widths.
+
+    On a CPU, XLA compiles a kernel for every constant offset. A deep model has many leaves of equal
+    size, so their parts share one kernel, which takes the offset as an argument.
+    """
+    parts = list(jax.lax.split(x, widths, x.ndim - 1))
+    if uses_cpu_kernels():
+        counts, starts = collections.Counter(widths), np.cumsum([0, *widths])
+        for k, width in enumerate(widths):
+            if counts[width] >= _SHARES_KERNEL:
+                start = jax.lax.optimization_barrier(starts[k])
+                parts[k] = unfused(_columns_of_width(width), x, start)
+    return parts
+
+
+@functools.cache
+def _columns_of_width(width: int) -> Callable[[jax.Array, jax.Array], jax.Array]:
+    return lambda x, start: jax.lax.dynamic_slice_in_dim(
+        x, start, width, x.ndim - 1, allow_negative_indices=False
+    )
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))

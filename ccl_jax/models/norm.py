@@ -38,7 +38,12 @@ def _sum_over_pixels(term: Callable[..., jax.Array], *arrays: jax.Array) -> jax.
     """
     if not lowering.uses_cpu_kernels() or not 1 < arrays[0].shape[1] <= _MOST_ROWS:
         return term(*arrays).sum(axis=(1, 2), keepdims=True)
-    add_rows = lambda *arrays: functools.reduce(operator.add, jnp.unstack(term(*arrays), axis=1))
+
+    def add_rows(*arrays: jax.Array) -> jax.Array:
+        terms = term(*arrays)
+        # `unstack` would reshape each row, and XLA needs a pass over the program to move each reshape.
+        return functools.reduce(operator.add, jnp.split(terms, terms.shape[1], axis=1))[:, 0]
+
     return lowering.unfused(add_rows, *arrays).sum(axis=1)[:, None, None]
 
 

@@ -17,6 +17,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ccl_jax import lowering
 from ccl_jax.graphs.topology import Topology
 
 PyTree = Any
@@ -159,8 +160,8 @@ def _together(move: Callable[[jax.Array], jax.Array], tree: PyTree) -> PyTree:
     for dtype in dict.fromkeys(x.dtype for x in leaves):
         places = [place for place, x in enumerate(leaves) if x.dtype == dtype]
         flat = [leaves[place].reshape(len(leaves[place]), -1) for place in places]
-        ends = np.cumsum([x.shape[1] for x in flat])[:-1]
-        parts = jnp.split(move(jnp.concatenate(flat, axis=1)), ends, axis=1)
+        widths = [x.shape[1] for x in flat]
+        parts = lowering.split_columns(move(jnp.concatenate(flat, axis=1)), widths)
         for place, part in zip(places, parts, strict=True):
             moved[place] = part.reshape(len(part), *leaves[place].shape[1:])
     return jax.tree.unflatten(structure, moved)

@@ -11,6 +11,7 @@ import optax
 from ccl_jax import losses, models, trees
 from ccl_jax._core.batch import Batch
 from ccl_jax.algorithms import Algorithm, ExactUpdate, contracts
+from ccl_jax.devices.compilation import quick_jit
 from ccl_jax.losses import needs
 from ccl_jax.models.finetuning import Model
 from ccl_jax.network import Memory, Network, OutlineNetwork, Round
@@ -161,5 +162,4 @@ def make_draw(model: Model, image_shape: tuple[int, ...]) -> Callable[..., Any]:
 
 def for_one_call(fn: Callable[..., Any]) -> Callable[..., Any]:
     """One compilation instead of one for every small operation; on a CPU not worth optimising."""
-    cpu = jax.default_backend() == "cpu"
-    return jax.jit(fn, compiler_options={"xla_backend_optimization_level": 0} if cpu else None)
+    return quick_jit(fn, level=0)

@@ -9,6 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ccl_jax import lowering
+
 PyTree = Any
 
 _LARGE_LEAF = 1 << 18
@@ -42,7 +44,7 @@ def join_small(tree: PyTree) -> tuple[list[jax.Array], Callable[[list[jax.Array]
     def split(joined: list[jax.Array]) -> PyTree:
         found = {}
         for members, array in zip(buckets.values(), joined, strict=True):
-            parts = jax.lax.split(array, [columns[k].shape[1] for k in members], array.ndim - 1)
+            parts = lowering.split_columns(array, [columns[k].shape[1] for k in members])
             for k, part in zip(members, parts, strict=True):
                 found[k] = part.reshape(array.shape[:-1] + leaves[k].shape[1:])
         return jax.tree.unflatten(structure, [found[k] for k in range(len(leaves))])
