@@ -45,7 +45,7 @@ _COLOURS = 4
 _CACHED_BYTES = 1 << 24
 # Rows with fewer numbers do not fill a vector register.
 _SHORT_ROW = 8
-# A kernel of its own is one more pass over memory, which pays for so many parts of equal width.
+# A shared kernel cannot be fused with the readers of a part, so it needs this many parts to be worthwhile.
 _SHARES_KERNEL = 4
 
 
@@ -174,7 +174,7 @@ def split_columns(x: jax.Array, widths: Sequence[int]) -> list[jax.Array]:
         counts, starts = collections.Counter(widths), np.cumsum([0, *widths])
         for k, width in enumerate(widths):
             if counts[width] >= _SHARES_KERNEL:
-                start = jax.lax.optimization_barrier(starts[k])
+                start = jax.lax.optimization_barrier(starts[k])  # XLA would inline the constant.
                 parts[k] = unfused(_columns_of_width(width), x, start)
     return parts
 

@@ -169,6 +169,18 @@ def test_what_is_unfused_has_its_derivatives(transform):
     np.testing.assert_array_equal(found, [[1, 8], [3, 12], [6, 12]])
 
 
+def test_parts_of_equal_width_share_a_kernel_on_a_cpu(optimized):
+    widths = [3, 5, 3, 3, 2, 3]
+    x = np.arange(2 * sum(widths), dtype=np.float32).reshape(2, -1)
+    compiled = jax.jit(lambda x: lowering.split_columns(x, widths)).lower(x).compile()
+    expected = np.split(x, np.cumsum(widths)[:-1], axis=1)
+    for found, part in zip(compiled(x), expected, strict=True):
+        np.testing.assert_array_equal(found, part)
+    # A slice with a constant offset would be a kernel of its own.
+    assert re.search(r"f32\[2,3\]\S* dynamic-slice\(", compiled.as_text())
+    assert not re.search(r"f32\[2,3\]\S* slice\(", compiled.as_text())
+
+
 def test_nothing_is_compiled_apart_outside_of_jit():
     assert lowering.unfused(lambda x: x if x > 0 else -x, jnp.float32(-2)) == 2
 
