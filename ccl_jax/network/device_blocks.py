@@ -68,6 +68,14 @@ class Schedule(NamedTuple):
     shifts: Sequence[Shift] | None
     place: np.ndarray
 
+    @property
+    def rows_moved(self) -> int:
+        """The number of rows that each device receives."""
+        agents = self.place.shape[1]
+        if self.shifts is None:
+            return agents - agents // self.devices
+        return sum(shift.rows.shape[1] for shift in self.shifts)
+
 
 def make_schedule(topology: Topology, devices: int, sites: bool = False) -> Schedule:
     """The cheaper of an all-gather and passing what edges need, over all rounds of a graph.
@@ -87,10 +95,8 @@ def make_schedule(topology: Topology, devices: int, sites: bool = False) -> Sche
             f"devices that divides {agents}."
         )
     passed = _passing(topology, devices)
-    rows_moved = sum(shift.rows.shape[1] for shift in passed.shifts or ())
-    if sites or rows_moved < agents - agents // devices:
-        return passed
-    return Schedule(devices, None, np.tile(np.arange(agents, dtype=np.int32), (devices, 1)))
+    gathered = Schedule(devices, None, np.tile(np.arange(agents, dtype=np.int32), (devices, 1)))
+    return passed if sites or passed.rows_moved < gathered.rows_moved else gathered
 
 
 class Block:

@@ -15,10 +15,12 @@ def test_a_ring_passes_the_ends_of_its_blocks():
     # The last agent of the block before, then the first of the block after.
     assert [shift.rows.tolist() for shift in schedule.shifts] == [[[1]] * 4, [[0]] * 4]
     np.testing.assert_array_equal(schedule.place[0, [0, 1, 7, 2]], [0, 1, 2, 3])
+    assert schedule.rows_moved == 2
 
 
 def test_a_dense_graph_is_gathered():
-    assert device_blocks.make_schedule(graphs.make("full", 4), 2).shifts is None
+    schedule = device_blocks.make_schedule(graphs.make("full", 6), 2)
+    assert schedule.shifts is None and schedule.rows_moved == 3
 
 
 @pytest.mark.parametrize("devices", [0, 2, 3, 4])
