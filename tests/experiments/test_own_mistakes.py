@@ -206,16 +206,16 @@ def test_a_derivative_that_is_not_finite_is_what_is_blamed(run):
 
 
 @pytest.mark.slow
-def test_a_file_that_has_changed_is_said_where_a_run_goes_on(run, tmp_path, capsys):
+def test_a_run_does_not_resume_with_an_edited_extension(run, tmp_path, capsys):
     file = tmp_path / "mine.py"
     flags = ["--algorithm=dsgd", "--feature_loss=own-l:1", f"--extension={file}", "--nofigures"]
     for k, more in enumerate(([], ["--epochs=3", "--resume"])):
         file.write_text(LOSS.replace("NEEDS", "").replace("RETURN", f"own.features.mean() * {k}"))
         capsys.readouterr()
         given = [f"--workdir={tmp_path / 'own'}", "--epochs=2", *flags, *more]
-        assert tiny_main.main(["digits", *given]) == 0
+        assert tiny_main.main(["digits", *given]) == (2 if more else 0)
         said = capsys.readouterr().err
-        assert ("was started: mine.py " in said) == bool(more)
+        assert ("(mine.py), so resuming would mix two methods" in said) == bool(more)
         del losses.REGISTRY["own-l"]
         extensions.LOADED.clear()
 
