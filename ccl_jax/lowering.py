@@ -19,12 +19,12 @@ evaluation shows together (`ccl_jax.training.evaluation`).
 import collections
 import contextlib
 import functools
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jax.experimental.xla_metadata import set_xla_metadata
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir
@@ -45,8 +45,9 @@ _COLOURS = 4
 _CACHED_BYTES = 1 << 24
 # Rows with fewer numbers do not fill a vector register.
 _SHORT_ROW = 8
-# A shared kernel cannot be fused with the readers of a part, so it needs this many parts to be worthwhile.
-_SHARES_KERNEL = 4
+# A shared kernel is not fused with the readers of a part, which is therefore copied once more. That is
+# worthwhile for so many parts, if they are narrow enough to stay in a CPU's caches.
+_FEWEST_SHARING_PARTS, _WIDEST_SHARING_PART = 4, 1 << 16
 
 
 def platform() -> str:
@@ -171,9 +172,9 @@ def split_columns(x: jax.Array, widths: Sequence[int]) -> list[jax.Array]:
     """
     parts = list(jax.lax.split(x, widths, x.ndim - 1))
     if uses_cpu_kernels():
-        counts, starts = collections.Counter(widths), np.cumsum([0, *widths])
+        counts, starts = collections.Counter(widths), [0, *itertools.accumulate(widths)]
         for k, width in enumerate(widths):
-            if counts[width] >= _SHARES_KERNEL:
+            if counts[width] >= _FEWEST_SHARING_PARTS and width <= _WIDEST_SHARING_PART:
                 start = jax.lax.optimization_barrier(starts[k])  # XLA would inline the constant.
                 parts[k] = unfused(_columns_of_width(width), x, start)
     return parts
