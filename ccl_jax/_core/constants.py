@@ -82,6 +82,7 @@ class Jit:
       static_argnums: As for `jax.jit`.
       donate_argnums: As for `jax.jit`.
       place: Puts a list of arrays on all devices that the function runs on.
+      jit: The function to use in place of `jax.jit`.
     """
 
     def __init__(
@@ -90,10 +91,9 @@ class Jit:
         static_argnums: tuple[int, ...] = (),
         donate_argnums: tuple[int, ...] = (),
         place: Callable[[PyTree], PyTree] = lambda arrays: arrays,
+        jit: Callable[..., Any] = jax.jit,
     ) -> None:
-        jit = functools.partial(
-            jax.jit, static_argnums=static_argnums, donate_argnums=donate_argnums
-        )
+        jit = functools.partial(jit, static_argnums=static_argnums, donate_argnums=donate_argnums)
         self._plain = jit(function)
         self.eval_shape = self._plain.eval_shape
         # The result is static, so JAX's own cache of traces decides when it must be computed again.

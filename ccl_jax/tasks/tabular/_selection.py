@@ -15,6 +15,7 @@ import numpy as np
 import optax
 
 from ccl_jax.data import splits
+from ccl_jax.devices.compilation import quick_jit
 from ccl_jax.tasks.tabular import model
 from ccl_jax.tasks.tabular._fitting import Sites
 from ccl_jax.tasks.tabular.preprocessing import Penalties, Preprocessing
@@ -115,6 +116,8 @@ def _validation_losses(
 ) -> list[np.ndarray]:
     """Returns the summed loss of each candidate after each round, until none improves any more."""
     trial = _Trial(fitted)
+    train = quick_jit(_Trial.train, level=1, static_argnums=0)
+    validate = quick_jit(_Trial.validate, level=1, static_argnums=0)
     all_trainers = min(len(sites.names) * sites.place.sites, _MOST_TRAINERS)
     batch_size = int(np.clip(fitted.rows / 10, 64, 512) / all_trainers)
 
@@ -128,7 +131,7 @@ def _validation_losses(
         for number, (kept, _, rng) in enumerate(trainers):
             rows = np.array([_draw(rng, x, (steps, batch_size)) for x in kept])
             seed = rng.integers(2**31, dtype=np.int32)
-            own, states[number] = trial.train(params, states[number], take(rows), seed)
+            own, states[number] = train(trial, params, states[number], take(rows), seed)
             share = len(kept[0]) / fitted.rows
             weighted.append((share, jax.tree.map(lambda x, y=share: y * np.asarray(x, float), own)))
         share, summed = sites.total(jax.tree.map(lambda *x: sum(x), *weighted))
@@ -138,7 +141,7 @@ def _validation_losses(
         for _, held, _ in trainers:
             rows = _padded(held)
             for some in np.split(rows, range(_ROWS_AT_ONCE, rows.shape[1], _ROWS_AT_ONCE), axis=1):
-                loss += np.asarray(trial.validate(params, take(some), some >= 0), float)
+                loss += np.asarray(validate(trial, params, take(some), some >= 0), float)
         losses.append(sites.total(np.nan_to_num(loss, nan=1e9, posinf=1e9)))
     return losses
 
@@ -207,7 +210,6 @@ class _Trial:
             states.append(state)
         return params, states
 
-    @functools.partial(jax.jit, static_argnums=0)
     def train(
         self, params: list[PyTree], states: list[PyTree], batches: PyTree, seed: jax.Array
     ) -> tuple[list[PyTree], list[PyTree]]:
@@ -229,7 +231,6 @@ class _Trial:
         results = [every(*x, batches) for x in zip(self._families, params, states, strict=True)]
         return [x[0] for x in results], [x[1] for x in results]
 
-    @functools.partial(jax.jit, static_argnums=0)
     def validate(self, params: list[PyTree], batch: PyTree, mask: jax.Array) -> jax.Array:
         """Returns `[candidates]`, the losses summed over the repeats and the rows."""
         every = jax.vmap(jax.vmap(self._losses, (0, 0, None)), (0, None, 0))

@@ -21,6 +21,7 @@ from ccl_jax import trees
 from ccl_jax._core.batch import Batch
 from ccl_jax._core.constants import Jit
 from ccl_jax.data.examples import Reader
+from ccl_jax.devices.compilation import quick_jit
 from ccl_jax.training import scorer, stacks
 from ccl_jax.training.library import arguments
 from ccl_jax.training.library.parameters import Layout
@@ -130,9 +131,10 @@ def overflow_test(parts: StepParts, variables: Variables) -> Test:
 def _on_any_model(
     passes_batch: Callable[[Variables, Batch], jax.Array], models: Sequence[Variables]
 ) -> Test:
-    @Jit
-    def of_stack(variables: Variables, stack: Batch, count: jax.Array) -> jax.Array:
+    def passes_stack(variables: Variables, stack: Batch, count: jax.Array) -> jax.Array:
         return stacks.map_stack(functools.partial(passes_batch, variables), stack, count)
+
+    of_stack = Jit(passes_stack, jit=functools.partial(quick_jit, level=1))
 
     def test(batches: Batch) -> np.ndarray:
         count, size = len(batches.mask), stacks.stack_size(trees.shapes_of_one(batches))
