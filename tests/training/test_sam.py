@@ -177,8 +177,8 @@ def test_what_is_reported_and_kept_is_of_the_point_below():
         run.step(0)
         passes.append(sorted(PASSES))
     # SAM adds one pass of the agent's own model, and none of its neighbours' models.
-    # In both runs, one further trace only inspects the batch statistics.
-    assert passes == [["other", "own", "own"], ["other", "own", "own", "own"]]
+    # In both runs, two further traces only find the batch statistics and the memory use.
+    assert passes == [["other"] * 2 + ["own"] * 2, ["other"] * 2 + ["own"] * 3]
     plain, ascended = runs
     for name in ("cross_entropy", "losses", "correct", "traffic"):
         found, expected = (getattr(run.metrics, name) for run in (ascended, plain))

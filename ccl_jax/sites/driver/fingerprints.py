@@ -37,8 +37,12 @@ _CHUNK_VALUES = 1 << 20
 _MAX_NAMED_PARAMETERS = 32
 
 
+@functools.cache
 def versions() -> dict[str, str]:
-    """Returns the versions of the packages that define the computation."""
+    """Returns the versions of the packages that define the computation.
+
+    They are read once, because a process keeps running its code when the files are updated.
+    """
     package = Path(__file__).parents[2]
     code = b"".join(file.read_bytes() for file in sorted(package.rglob("*.py")))
     return {

@@ -25,7 +25,6 @@ from ccl_jax.sites.arrays import _description, _function, _result
 from ccl_jax.sites.driver import (
     balancing,
     call,
-    fingerprints,
     ledger,
     meeting,
     outcomes,
@@ -254,5 +253,4 @@ def _install_caches(patch):
     cache(site_step.SiteStep, "_compile", lambda step, _: str(step._item))
     cache(_function, "UserProgram", lambda parts, initial, site, batch, steps, _: (site, steps))
     cache(_description, "describe", lambda program, _, __, options: options and options.data.digest)
-    patch.setattr(fingerprints, "versions", functools.cache(fingerprints.versions))
     patch.setattr(provenance, "made_with", functools.cache(provenance.made_with))
