@@ -8,6 +8,7 @@ import itertools
 import os
 import socket
 import sys
+import threading
 from importlib import metadata
 
 os.environ["JAX_PLATFORMS"] = os.environ.get("CCL_TEST_PLATFORM", "cpu")
@@ -64,6 +65,22 @@ def no_data_of_this_machine():
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fetch, "usual_places", list)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def one_compilation_at_a_time():
+    """Sites in threads need the same programs at once. If they take turns, all but one use the cache."""
+    from jax._src import compiler
+
+    lock, compile_or_get_cached = threading.RLock(), compiler.compile_or_get_cached
+
+    def in_turn(*args, **kwargs):
+        with lock:
+            return compile_or_get_cached(*args, **kwargs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(compiler, "compile_or_get_cached", in_turn)
         yield
 
 

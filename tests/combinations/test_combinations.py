@@ -1,6 +1,6 @@
 """Random combinations of settings are refused clearly, or keep the invariants of every run.
 
-`--seeds=N` tests N combinations. A failure prints its settings.
+`pytest -m "" --seeds=N` tests N combinations. A failure prints its settings.
 """
 
 import signal
@@ -17,6 +17,7 @@ from ccl_jax.runs.reporting.console import Reporter
 from ccl_jax.runs.storage.directory import RunDirectory
 from ccl_jax.training.divergence import Diverged
 from tests.combinations import draws
+from tests.support import seeds
 from tests.support.methods import ASYNCHRONOUS
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -36,8 +37,7 @@ ROUNDING = 1 + 1e-4
 
 
 def pytest_generate_tests(metafunc):
-    if "seed" in metafunc.fixturenames:
-        metafunc.parametrize("seed", range(metafunc.config.getoption("seeds") or 8))
+    seeds.parametrize(metafunc, fast=range(4), slow=range(8))
 
 
 def test_every_setting_is_drawn_or_listed_as_an_exception():

@@ -39,6 +39,9 @@ class Small(nn.Module):
         return features, layers.dense(features, CLASSES, dtype=jnp.float32, name="head")
 
 
+@pytest.mark.slow_except(
+    "qg-dsgdm-n", "tree-all-reduce", "ad-psgd", "choco-sgd", "muon", "ngc", "relaysgd", "sgp"
+)
 @pytest.mark.parametrize("name", sorted(algorithms.REGISTRY))
 def test_every_method_with_ccl_is_lowered(name):
     method = algorithms.get(name)

@@ -170,6 +170,7 @@ def test_sites_agree_on_the_code_and_not_on_the_path():
     assert [other == first for other in others] == [True, False, False]
 
 
+@pytest.mark.slow
 def test_a_site_report_trains_and_loads_the_model(command):
     images = np.random.default_rng(0).integers(0, 256, (2, 2, 10, 8, 8), np.uint8)
     for owner, label, number in np.ndindex(images.shape[:3]):

@@ -27,6 +27,7 @@ partition = "iid"
 """
 
 
+@pytest.mark.slow
 def test_a_study_the_runs_and_their_examples_give_the_same_interval(tmp_path, capsys):
     (tmp_path / "plan.toml").write_text(PLAN)
     study = catalogue.load(str(tmp_path / "plan.toml"))

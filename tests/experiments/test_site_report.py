@@ -323,6 +323,7 @@ def test_predict_explains_what_a_report_offers(flag, message, root, printed, cap
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_dicom_sites_over_several_draws(root, tmp_path, capsys):
     rng = np.random.default_rng(0)
     for number in range(72):

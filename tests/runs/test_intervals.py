@@ -60,6 +60,7 @@ def simulated_runs(rng, seeds, examples, group_size, of_examples, of_seeds):
     return rng.random(shares.shape, np.float32) < shares, groups
 
 
+@pytest.mark.slow_except("0-0-300-1-3", "0.2-0-300-5-3", "0.1-0.02-300-1-10", "0.1-0.02-10000-20-3")
 @pytest.mark.parametrize("seeds", [3, 10])
 @pytest.mark.parametrize(
     ("examples", "group_size"), [(300, 1), (10_000, 1), (300, 5), (10_000, 20)]

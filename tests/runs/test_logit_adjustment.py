@@ -1,6 +1,7 @@
 """Logit adjustment in the trainer."""
 
 import numpy as np
+import pytest
 
 import ccl_jax
 from ccl_jax.runs.checkpoints import Checkpoints
@@ -8,6 +9,7 @@ from experiments import cli, digits
 from tests.support import tiny_main
 
 
+@pytest.mark.slow
 def test_the_counts_of_an_extended_run_on_two_devices_are_those_of_the_partition(tmp_path):
     config = tiny_main.DEFAULTS.replace(
         agents=4, epochs=1, devices=2, logit_adjustment=1.0, workdir=str(tmp_path), figures=False

@@ -65,6 +65,7 @@ def test_the_choice_does_not_see_the_test_images():
     jax.tree.map(np.testing.assert_array_equal, first.personal.agents, second.personal.agents)
 
 
+@pytest.mark.slow
 def test_a_finished_run_gets_the_same_personal_models_later(tmp_path, capsys):
     config = IMAGES.replace(workdir=str(tmp_path), feature_shift=("rotation:0.05",), devices=2)
     at_once = ccl_jax.train(config.replace(workdir=None, personalize=True), save=False)

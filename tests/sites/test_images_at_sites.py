@@ -57,6 +57,7 @@ def test_real_sites_train_the_models_of_the_simulation(names, flags, digits, tmp
     assert predict.main(["predict", f"--run={tmp_path / 'b'}", "--agent=b"]) == 0
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_extended_personalized_exported_and_reused(digits, tmp_path, capsys):
     data = digits("ab")
     real_sites.train("ab", data, tmp_path, *TRUSTING, "--epochs=1")

@@ -76,6 +76,7 @@ def test_min_sites_is_refused_if_a_dropped_message_would_bias_the_method(folder)
     assert all("Remove `min_sites`" in str(run.exception(60)) for run in runs)
 
 
+@pytest.mark.slow
 def test_an_extension_with_another_rate_continues_without_a_site_that_has_left(folder):
     finish_without_c(classifier("dsgd"), folder)
     slower = classifier("dsgd", learning_rate=0.01)

@@ -175,6 +175,7 @@ def test_the_simulation_has_the_defaults_of_real_sites(folder):
     assert (run.step, run.config.batch_size) == (simulation.step, 40)
 
 
+@pytest.mark.slow
 def test_early_stopping_keeps_the_best_model_and_the_test_examples(folder, capsys):
     """The labels are noise, so the validation loss soon rises."""
 
@@ -234,6 +235,7 @@ def test_a_site_with_other_code_and_settings_is_refused(folder):
     assert not list(folder.glob("*/site.json"))
 
 
+@pytest.mark.slow
 def test_a_refused_start_does_not_block_the_corrected_command(folder):
     flags = ["--task=shapes", "--epochs=1", "--algorithm=sgp"]
     assert at_sites(folder, *flags, "--min_sites=2") == [2, 2, 2]

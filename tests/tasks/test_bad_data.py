@@ -84,6 +84,7 @@ def test_a_held_out_example_keeps_its_row(register):
         ccl_jax.prepare(config)
 
 
+@pytest.mark.slow
 def test_a_short_run_of_a_large_model_checks_extremes_first_and_other_rows_when_it_diverges(
     register, monkeypatch, tmp_path
 ):

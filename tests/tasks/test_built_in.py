@@ -37,6 +37,7 @@ def test_each_speaker_holds_only_their_own_speeches(tmp_path):
     assert decode(test_inputs) == PLAY[int(0.9 * len(PLAY)) :][:128]
 
 
+@pytest.mark.slow
 def test_the_gpt_is_causal_and_has_the_size_of_nanogpts():
     tokens = np.zeros((2, 64), np.int32)
     tokens[1, 40] = 7

@@ -82,6 +82,7 @@ def pairs(folder):
     return train_and_resume(folder, "bert", **PAIRS, train="all", lr=0.01)
 
 
+@pytest.mark.slow
 def test_pairs_have_the_probabilities_of_an_exported_model(pairs, tmp_path):
     new = with_replies(rows=6, seed=1)
     path = export.export(pairs, "pretrained", path=tmp_path / "out")
@@ -141,6 +142,7 @@ def test_only_the_beginning_of_a_long_text_is_tokenized(folder, monkeypatch):
     assert found.inputs["input_ids"].tolist() == expected and sum(sizes) < 10_000
 
 
+@pytest.mark.slow_except("gpt2-changes0")
 @pytest.mark.parametrize(
     ("kind", "changes"),
     [("gpt2", PROMPTS), ("bert", PAIRS | {"algorithm": "adam", "lambda_m": 0.1, "lambda_d": 0.1})],

@@ -2,12 +2,15 @@
 
 import json
 
+import pytest
+
 from ccl_jax._core import launcher
 from experiments.benchmark import command
 from experiments.benchmark.features import timing
 from experiments.benchmark.features.catalogue import FEATURES, Feature
 
 
+@pytest.mark.slow
 def test_a_feature_is_timed_at_two_sizes_and_one_without_its_package_is_skipped(
     tmp_path, capsys, monkeypatch
 ):

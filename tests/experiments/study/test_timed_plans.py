@@ -139,6 +139,7 @@ def test_the_remaining_time_follows_the_length_of_similar_runs(write):
     assert remaining.seconds(elapsed_seconds=105) == 5  # Two workers have halved the time.
 
 
+@pytest.mark.slow
 def test_a_tuned_study_records_its_time_and_its_samples(write, tmp_path):
     skips = '[overrides]\ngossip.unequal = "skip"\nasync.equal = "skip"\n'
     study = catalogue.load(write(f'{METRICS}{PLAN}{skips}{TUNE}methods = ["gossip"]{OPTIONS}'))
