@@ -210,6 +210,7 @@ def test_only_what_is_needed_is_computed_and_sent(method, chosen, foreign, sizes
     step = training.make_step(model, algorithm, network, objective, lambda t: 0.1)
     PASSES.clear()
     _, metrics = jax.jit(step)(state, batch(3))
-    assert sorted(PASSES) == ["foreign"] * foreign + ["own"]
+    # A measurement traces the model once more, only to see whether it has a training mode.
+    assert sorted(PASSES) == ["foreign"] * foreign + ["own"] * (1 + objective.measure)
     assert np.asarray(metrics.traffic.message_bytes).tolist() == [sizes] * 3
     assert (np.asarray(metrics.traffic.messages) == 2).all()  # to each of two neighbours
