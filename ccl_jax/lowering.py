@@ -43,6 +43,11 @@ _WIDE = 64
 _COLOURS = 4
 # Shared weights below this size stay in a CPU's caches from one agent to the next.
 _CACHED_BYTES = 1 << 24
+# A loop over so many agents with such small activations spends much of its time on the loop itself.
+_MANY_AGENTS, _SMALL_BYTES = 64, 1 << 18
+_LARGEST_GROUP = 1024
+# Under `jax.vmap`, both branches of a condition are computed, and a callback may not be allowed.
+_BETTER_IN_TURN = {"cond", "while", "pure_callback", "io_callback"}
 # Rows with fewer numbers do not fill a vector register.
 _SHORT_ROW = 8
 # A shared kernel is not fused with the readers of a part, which is therefore copied once more. That is
@@ -85,7 +90,7 @@ def over_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
     On a CPU agents come one after another. So the numbers of one agent stay in the caches, one agent's
     program is compiled, and its memory does not grow with the agents. Agents with small batches and
     large shared weights are vmapped in groups, so that each product reads its matrix once per group.
-    On an accelerator, `in_groups` limits the memory.
+    So are many agents with very small models. On an accelerator, `in_groups` limits the memory.
     """
 
     def mapped(*stacks: Any) -> Any:
@@ -94,7 +99,7 @@ def over_agents(fn: Callable[..., Any]) -> Callable[..., Any]:
         if platform() == "cpu":
             in_turn = functools.partial(_in_turn, fn)
             program, shapes = jax.make_jaxpr(in_turn, return_shape=True)(stacks)
-            size = group_size(agents, _agents_per_product(program, agents))
+            size = group_size(agents, _group_size_on_cpu(program, agents))
             if size == 1:
                 results = _evaluate(*jax.tree.leaves(stacks), jaxpr=program)
                 return jax.tree.unflatten(jax.tree.structure(shapes), results)
@@ -125,15 +130,24 @@ def _has_short_rows(x: Any) -> bool:
     return jnp.ndim(x) >= 3 and x.shape[-1] < min(x.shape[0], _SHORT_ROW)
 
 
+def _group_size_on_cpu(in_turn: core.ClosedJaxpr, agents: int) -> int:
+    """Returns the largest number of agents that are worth vmapping."""
+    names = {equation.primitive.name for equation in jaxprs.walk(in_turn)}
+    if names & {"conv_general_dilated", "ruled"}:  # Vmapped convolutions are slow.
+        return 1
+    is_small = "dot_general" in names and jaxprs.activation_bytes(in_turn) <= agents * _SMALL_BYTES
+    if agents >= _MANY_AGENTS and is_small and not names & _BETTER_IN_TURN:
+        return _LARGEST_GROUP
+    return _agents_per_product(in_turn, agents)
+
+
 def _agents_per_product(in_turn: core.ClosedJaxpr, agents: int) -> int:
     """Returns the number of agents whose matrix products are together as large as the shared weights.
 
     Beyond that, a group's activations cost more memory traffic than sharing the weights saves.
     """
     shared = sum(x.size * x.dtype.itemsize for x in constants.of(in_turn))
-    names = (equation.primitive.name for equation in jaxprs.walk(in_turn))
-    # Vmapped convolutions are slow.
-    if shared < _CACHED_BYTES or {"conv_general_dilated", "ruled"}.intersection(names):
+    if shared < _CACHED_BYTES:
         return 1
     product_bytes = lambda x: jaxprs.result_bytes(x) if x.primitive.name == "dot_general" else 0
     products = jaxprs.activation_bytes(in_turn, product_bytes)

@@ -123,6 +123,29 @@ def test_on_a_cpu_agents_share_products_with_a_large_matrix(width, rows, convolv
         np.testing.assert_array_equal(jax.jit(of_all)(x, 2 * np.eye(width, dtype=x.dtype)), 2 * x)
 
 
+@pytest.mark.parametrize(
+    ("agents", "width", "has_condition", "together"),
+    [
+        (64, 8, False, 64),
+        (2048, 8, False, 1024),
+        (32, 8, False, 1),
+        (64, 512, False, 1),
+        (64, 8, True, 1),
+    ],
+)
+def test_on_a_cpu_many_small_agents_are_vmapped(agents, width, has_condition, together):
+    def square(x):
+        return jax.lax.cond(x[0, 0] > 0, lambda: x @ x, lambda: x) if has_condition else x @ x
+
+    stack = jax.ShapeDtypeStruct((agents, width, width), np.float32)
+    equations = jaxprs.walk(jax.make_jaxpr(lowering.over_agents(square))(stack))
+    (product,) = (x for x in equations if x.primitive.name == "dot_general")
+    assert product.outvars[0].aval.size == together * width**2
+    if width == 8:
+        x = np.random.default_rng(0).integers(1, 9, stack.shape).astype(np.float32)
+        np.testing.assert_array_equal(jax.jit(lowering.over_agents(square))(x), x @ x)
+
+
 def test_gradients_of_kernels_keep_the_kernels_window_on_a_gpu():
     """A batch of transposed convolutions would have windows as large as the images."""
     images, kernels = jnp.ones((4, 2, 9, 9, 8)), jnp.ones((4, 3, 3, 8, 8))
