@@ -10,7 +10,7 @@ epochs at which all runs were evaluated, against modelled seconds if all runs ha
 Runs that differ only in their seed share a row and a curve, and their averages are written to
 comparison-mean.csv. Averages omit seeds that are still training, unless none has finished. Diverged runs
 count as chance accuracy, and other metrics omit them. Differences between such groups are paired by seed
-and have 95% intervals.
+and have 95% intervals. Runs that were tested on different examples have no such difference.
 
 Runs of tasks are compared by their first metric, which must be the same in all of them. Their extension
 files and data are not needed.
@@ -34,8 +34,9 @@ from ccl_jax import plots
 from ccl_jax._core import csv_rows
 from ccl_jax._core.names import shortest_ends
 from ccl_jax._core.settings import OUTPUT
-from ccl_jax.runs import summary
+from ccl_jax.runs import inputs, summary
 from ccl_jax.runs.config import OWN, Config
+from ccl_jax.runs.inputs import code
 from ccl_jax.runs.reporting import chance, curves, over_seeds, statistics
 from ccl_jax.runs.storage import saved_settings, site_task_file, task_file
 from ccl_jax.runs.storage.directory import RunDirectory, plain
@@ -70,7 +71,7 @@ class Compared(NamedTuple):
     """A run as far as its directory tells; `status` is "done", "diverged", or how far it has come.
 
     `summary` is its entry in the table of results. `metrics` is empty for a run of a task that has not
-    stored them yet.
+    stored them yet. `inputs` has the checksums of its data and code.
     """
 
     name: str
@@ -80,6 +81,7 @@ class Compared(NamedTuple):
     summary: dict[str, Any]
     tested_on: str = "all test images"
     metrics: tuple[Metric, ...] = (ACCURACY, LOSS)
+    inputs: Mapping[str, Any] = {}
 
 
 def read(paths: Sequence[str | os.PathLike]) -> list[Compared]:
@@ -165,7 +167,7 @@ def _read(directory: RunDirectory, name: str) -> Compared:
         latest[jackknife.KEY] = ended.get(jackknife.KEY, {})
     if curves.has_diverged(rows):
         status = "diverged"
-    run = Compared(name, settings, rows, status, latest, tested_on)
+    run = Compared(name, settings, rows, status, latest, tested_on, inputs=directory.inputs())
     if settings["task"] is None:
         return run
     stored = task_file.read(directory)
@@ -262,12 +264,24 @@ def table(runs: Sequence[Compared]) -> str:
     ):
         head, *rows = zip(["run", *methods], *columns, strict=True)
         parts += [summary.text_table(head, rows)] if columns else []
-    parts += filter(None, [summary.differences_table(methods, metric)])
+    comparable: dict[str, dict[str, over_seeds.Runs]] = {}
+    for (name, seeds), group in zip(methods.items(), groups, strict=True):
+        comparable.setdefault(group[0].tested_on, {})[name] = seeds
+    parts += filter(None, (summary.differences_table(x, metric) for x in comparable.values()))
+    if files := _edited_files(runs):
+        parts += [f"The runs were trained with different versions of {', '.join(files)}."]
     if len(groups) < len(runs):
         parts += ["±: standard deviation over seeds. Differences are paired by seed."]
     diverged = [run for run in runs if run.status == "diverged"]
     parts += dict.fromkeys(chance.rule(run.settings["task"]) for run in diverged)
     return "\n\n".join([*parts, _legend(runs, metric)])
+
+
+def _edited_files(runs: Sequence[Compared]) -> list[str]:
+    """Returns the source files of algorithms, losses, models and tasks that differ between runs."""
+    pairs = itertools.combinations([run.inputs for run in runs], 2)
+    changes = (x for pair in pairs for x in inputs.changes(*pair, code.EQUIVALENTS))
+    return sorted({change.part for change in changes if change.part.endswith(".py")})
 
 
 def _legend(runs: Sequence[Compared], metric: Metric) -> str:

@@ -210,6 +210,32 @@ def test_a_run_that_trains_further_has_no_interval_from_its_earlier_models(tmp_p
     assert "against" not in compare.table(compare.read(runs))
 
 
+def test_only_runs_with_the_same_test_examples_have_a_difference(tmp_path):
+    settings = {"a": {}, "b": {"lr": 0.5}, "c": {"validation": 0.2}}
+    paths = [
+        make(tmp_path / name / f"seed-{seed}", [row(2, 0.5 + seed / 10)], True, seed=seed, **own)
+        for name, own in settings.items()
+        for seed in range(3)
+    ]
+    text = compare.table(compare.read(paths))
+    assert "b against a" in text and "c against" not in text
+    assert "The runs use different test images" in text
+
+
+def test_edited_code_is_named(tmp_path):
+    losses = {"a": None, "b": "111111111111", "c": "111111111111", "d": "222222222222"}
+    for name, checksum in losses.items():
+        directory = RunDirectory(make(tmp_path / name, [row(2, 0.5)], True))
+        recorded = {"data": {"split": name}} | (
+            {"loss own": {"own.py": checksum}} if checksum else {}
+        )
+        made_with = directory.made_with() | {"inputs": recorded}
+        directory.write_json("config.json", directory.settings() | {"made_with": made_with})
+    table = lambda names: compare.table(compare.read([tmp_path / name for name in names]))
+    assert "different versions" not in table("abc")
+    assert "The runs were trained with different versions of own.py." in table("abcd")
+
+
 def test_seeds_on_different_data_of_ones_own_are_different_runs(tmp_path):
     own = {"dataset": "folder", "model": "lenet5"}
     places = ["a/cats", "b/cats", "a/dogs"]
