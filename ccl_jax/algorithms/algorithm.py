@@ -8,11 +8,10 @@ agents axis. One step calls them in this order:
     grads = ...                                   # of each agent's loss, at eval_params
     params, state = algorithm.update(grads, eval_params, state, comm, lr)
 
-`params` is what agents send to each other. For most methods it is the model after the local step, to
-be mixed when the next step begins; "adapt, then combine" is the same recursion seen half a step
-earlier. So the first exchange of a run is of equal models, and a method published as "mix in step t
-with W_t" mixes that result here at the start of step t + 1. Evaluation sees `params`, the models before
-they are mixed.
+`params` is what agents send to each other. For most methods it is the model after the local step, which
+is mixed when the next step begins. Many papers instead mix at the end of a step. The sequence of
+operations is the same: the mixing of their step t happens here at the start of step t + 1, and the first
+exchange of a run is of equal models. Evaluation uses `params`, the models before they are mixed.
 
 Every leaf of the state is a scalar or leads with the agents axis. All messages go through `comm`, the
 `ccl_jax.network.Round` of the step, which counts the bytes.
@@ -71,7 +70,7 @@ class Algorithm(NamedTuple):
 
 
 def rate_at(gossip_rate: GossipRate, talk: Round) -> jax.Array | float:
-    """gamma in the step of a round; 1 where averages are exact, so that agents come to be alike."""
+    """Returns the gossip rate gamma of a step. It is 1 for an exact average, which all must reach."""
     gamma = gossip_rate(talk.step) if callable(gossip_rate) else gossip_rate
     return gamma if talk.exact is None else jnp.where(talk.exact, 1.0, gamma)
 
@@ -109,8 +108,8 @@ def no_rate(params: PyTree) -> jax.Array:
 def safe_previous(lr_previous: jax.Array, lr: jax.Array) -> jax.Array:
     """The learning rate to divide by: the previous step's, or this one's before there was any.
 
-    Both are 0 where a warm-up starts. It is then infinite: what has moved is roundoff, and is not to
-    become a gradient. The floor of 1e-8 is that of the RelaySGD code.
+    At the start of a warm-up both are 0, and models move only by rounding errors. The result is then
+    infinite, so that the quotient is 0. The floor of 1e-8 is that of the RelaySGD code.
     """
     rate = jnp.where(lr_previous > 0, lr_previous, lr)
     return jnp.where(rate > 0, jnp.maximum(rate, 1e-8), jnp.inf)

@@ -11,14 +11,14 @@ by gossip and xt_i = x_i + r_i the mixed point:
     m_i <- m_i - r_i / eta_prev;   u_i = g_i(xt_i) + lam xt_i;   m_i <- beta m_i + u_i
     d_i = u_i + beta m_i (Nesterov) or m_i;   x_i <- xt_i - eta d_i
 
-  moving average (the paper's, "ema"), with mh the quasi-global momentum:
+  moving average (that of Lin et al., "ema"), with mh the quasi-global momentum:
     mh_i <- (1 - f) mh_i + f (xt_i,prev - xt_i) / eta_prev;   u_i as above;   m_i = beta mh_i + u_i
     d_i = u_i + beta m_i or m_i;   x_i <- xt_i - eta d_i
 
 The published code of Lin et al. fixes f = 0.1 whatever beta is; others use f = 1 - beta.
 
-With K local steps, the displacement form takes r_i / K into m_i: gossip makes up for K steps at once,
-and as a move of one step it would drive agents apart without bound.
+With K local steps, the displacement form uses r_i / K in m_i, because r_i then corrects the drift of K
+steps. With the whole r_i, the momentum would overshoot and the agents would diverge.
 """
 
 from typing import NamedTuple
@@ -82,7 +82,7 @@ def displacement(
     def communicate(params, state, comm, lr):
         message = comm.send("params", params)
         mixed, r = base.gossip(comm, message, gossip_rate)
-        way = comm.local_steps * base.safe_previous(state.lr, lr)
+        way = comm.local_steps * base.safe_previous(state.lr, lr)  # K eta_prev
         m = trees.axpy(-1 / way, r, state.momentum)
         return mixed, DisplacementState(m, lr), message
 

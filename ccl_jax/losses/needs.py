@@ -142,7 +142,7 @@ def start(
 
 
 def own_models(needs: Iterable[str]) -> list[str]:
-    """Those of the needs that take another model of the agent's own, in the order of `NEEDS`."""
+    """Returns the needs that use another version of the agent's own model, in the order of `NEEDS`."""
     return [need for need, about in NEEDS.items() if about.own and need in needs]
 
 
@@ -212,14 +212,14 @@ def collect(
     for need in own_models(needs):
         received[need] = lowering.over_agents(features)(own[need], batch.inputs)
     if "class_sums" in needs:
-        # What a neighbour makes of its data with my model comes back as sums, not as data.
+        # A neighbour applies this agent's model to its data, and returns only the sums of each class.
         per_neighbor = jax.vmap(class_sums, in_axes=(0, None, None, None))
         sums, counts = jax.vmap(per_neighbor, in_axes=(0, 0, 0, None))(
             received["neighbor_features"].features, batch.labels, batch.mask, num_classes
         )
         sums = comm.reply("class sums", sums, turn=turn).sum(axis=1)
         counts = comm.reply("class counts", counts, compress=False, turn=turn)
-        # Noise does not hide that counts are whole.
+        # Counts are integers, so rounding removes small noise of the network.
         counts = jnp.round(counts).sum(axis=1)
         received["class_sums"] = ClassSums(sums, counts)
     if "neighbor_prototypes" in needs:

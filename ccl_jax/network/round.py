@@ -10,10 +10,10 @@ Algorithms and losses do all their talking through the `Round` of a step, which 
   average  the exact mean over all agents (an all-reduce, for the methods that assume one),
   tree_sum the exact sum over all agents, computed along spanning trees of the graph.
 
-A message is paid for once, when it is sent, and goes through the channel once; so one exchange of models
-serves gossip and cross-features alike, and both see what receivers know. What a channel remembers from
-step to step it remembers by the message's name. Bytes are those of the *protocol*: an agent's own copy
-is not traffic, and what the simulation moves can be different and is not counted (see `cross`).
+A *channel* compresses a message or adds noise to it, and stores its state under the message's name. Each
+message passes the channel once and is counted once, so gossip and cross-features use the same received
+models. The bytes that are counted are those that real agents would send, and not those that the
+simulation moves (see `cross`).
 
 The arithmetic of mixing and gathering is in `ccl_jax.network._links`. A round adds channels and
 faults to it, and reports every operation to `ccl_jax.network._accounts`, which counts its costs.

@@ -75,7 +75,7 @@ def communicate(
             return params.join(statistics or _send_statistics(comm, state.model_state))
         return params.map(lambda x: (x, state.model_state))
 
-    # In push-sum, the models that are sent differ from the parameters.
+    # An algorithm may send models that differ from its parameters, as push-sum does.
     unmixed = (state.params if models is None else models.own), state.model_state
     return Sent(mixed, model_state, algorithm_state, comm.used_gradients, unmixed, as_received)
 
@@ -97,7 +97,8 @@ def cross_features(
 
     batch = _batch_for_losses(model, objective, state, batch)
     received = {name: state.kept[name] for name in ("memory", CENTRE) if name in state.kept}
-    # A loss that is only measured causes no traffic, and cannot change the inputs of the others.
+    # `Objective.measure` reports losses without training on them. They cause no traffic, and cannot
+    # change the inputs of the other losses.
     for wanted, where in ((objective.needs, comm), (objective.measured_needs, comm.measuring())):
         # The models are sent in the step's own round if training needs them.
         sender = comm if needs.foreign(objective.needs) else where

@@ -51,7 +51,8 @@ def make_loss_fn(model: Model | FunctionalModel, objective: Objective) -> Callab
 
     Returns:
       `loss_fn(params, model_state, batch, received, rise, key) -> (loss, Seen)` with one agent's
-      `Batch`, what it has received (`needs.collect`), `Objective.rise`, and a key for dropout.
+      `Batch`, what it has received (`needs.collect`), the warm-up factor of the feature losses
+      (`Objective.rise`), and a key for dropout.
     """
     functions = as_functional(model)
     distance = losses.DISTANCES[objective.distance]

@@ -82,7 +82,9 @@ def make_gradients(
         comm.record_computation()
 
         algorithm_state, losses = sent.algorithm, None if is_private else forward.cross_entropy
-        if algorithm.combine is not None:  # NGC and CGA also use the neighbours' models.
+        if (
+            algorithm.combine is not None
+        ):  # Some algorithms differentiate the neighbours' models, too.
             cross_grads = comm.cross(cross_gradient, sent.as_received(comm), (batch, shift, keys))
             comm.losses = losses
             result = algorithm.combine(grads, cross_grads, algorithm_state, comm)
