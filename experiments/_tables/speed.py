@@ -55,10 +55,14 @@ def own_models(path: str) -> Table:
             row[f"PyTorch, {where}"] = f"{line['torch_ms']:.1f}"
             row[f"step, {where}"] = f"{line['ratio']:.2f}"
             row[f"task, {where}"] = f"{line['task_ms'] / line['torch_ms']:.2f}"
+            if ratio := line["ratio_to_compiled"]:
+                row[f"step to compiled, {where}"] = f"{ratio:.2f}"
             if cores == 1:
                 row["peak"] = f"{line['share_of_peak']:.0%}"
         means[f"step, {where}"] = f"{gmean([x['ratio'] for x in own]):.2f}"
         means[f"task, {where}"] = f"{gmean([x['task_ms'] / x['torch_ms'] for x in own]):.2f}"
+        to_compiled = [x["ratio_to_compiled"] for x in own if x["ratio_to_compiled"]]
+        means[f"step to compiled, {where}"] = f"{gmean(to_compiled):.2f}"
     headings = list(next(iter(rows.values())))
     return headings, [[row.get(x, "") for x in headings] for row in [*rows.values(), means]]
 

@@ -1,4 +1,4 @@
-"""The architectures of `_flax` in eager PyTorch, and a step of decentralized SGD on a ring."""
+"""The architectures of `_flax` in PyTorch, and a step of decentralized SGD on a ring."""
 
 import functools
 from collections.abc import Callable
@@ -58,7 +58,10 @@ def _gossip(stacked: torch.Tensor) -> torch.Tensor:
 def steps(
     model: nn.Module, inputs: np.ndarray, labels: np.ndarray, learning_rate: float
 ) -> dict[str, Callable[[int], None]]:
-    """Returns `run(steps)` for a loop over the agents, and for `vmap` if the model supports it."""
+    """Returns `run(steps)` for a loop over the agents, and for an eager and a compiled `vmap`.
+
+    A recurrent model has only the loop, because PyTorch cannot vmap it.
+    """
     agents = len(inputs)
     x, y = torch.from_numpy(inputs), torch.from_numpy(labels).long()
     initial = {key: torch.stack([p.detach()] * agents) for key, p in model.named_parameters()}
@@ -82,6 +85,18 @@ def steps(
         for _ in range(count):
             update({key: _gossip(p) for key, p in initial.items()})
 
-    is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in model.modules())
-    forms = {"loop": update_in_turn} | ({} if is_recurrent else {"vmap": update_at_once})
-    return {form: functools.partial(run, update) for form, update in forms.items()}
+    @torch.compile(dynamic=False)
+    def compiled_step(stacked: Params) -> Params:
+        mixed = {key: (p + p.roll(1, 0) + p.roll(-1, 0)) / 3 for key, p in stacked.items()}
+        gradients = torch.func.vmap(torch.func.grad(loss))(mixed, x, y)
+        return {key: p - learning_rate * gradients[key] for key, p in mixed.items()}
+
+    def run_compiled(count: int) -> None:
+        for _ in range(count):
+            compiled_step(initial)
+
+    forms: dict[str, Callable[[int], None]] = {"loop": functools.partial(run, update_in_turn)}
+    if any(isinstance(layer, nn.RNNBase) for layer in model.modules()):
+        return forms
+    torch.compiler.reset()  # PyTorch compiles a function for only a few models.
+    return forms | {"vmap": functools.partial(run, update_at_once), "compiled": run_compiled}

@@ -1,11 +1,12 @@
-"""Times a step of models that a user writes, compared with eager PyTorch.
+"""Times a step of models that a user writes, compared with PyTorch.
 
     pip install torch
     taskset -c 0 python -m experiments.benchmark.own_models --output=own_models.jsonl
 
 A step is decentralized SGD on a ring, on random examples. `make_train_step` and PyTorch are timed in
-alternating rounds, and the faster of PyTorch's loop and its `vmap` counts. The model is then trained as
-a task. The peak is the rate of a large matrix product in JAX.
+alternating rounds, and the faster of PyTorch's eager loop and its `vmap` counts. `torch.compile` of the
+`vmap`, which needs a C++ compiler, has a ratio of its own. The model is then trained as a task. The
+peak is the rate of a large matrix product in JAX.
 """
 
 import dataclasses
@@ -33,6 +34,7 @@ COLUMNS = (
     ("as a task", "task_ms", 1, ".1f"),
     ("PyTorch", "torch_ms", 1, ".1f"),
     ("ratio", "ratio", 1, ".2f"),
+    ("to compiled", "ratio_to_compiled", 1, ".2f"),
     ("of the peak", "share_of_peak", 1, ".0%"),
 )
 
@@ -121,7 +123,8 @@ def measure(case: Case) -> dict[str, Any]:
     module = torch.nn.Sequential(*_torch.layers_of(case.model, case.width))
     theirs = _torch.steps(module, *batch, LEARNING_RATE)
     times = workload.alternate(ours | theirs, ROUNDS, max(1, round(SECONDS_PER_ROUND / estimate)))
-    fastest = min(theirs, key=lambda form: times[form].median)
+    fastest = min(theirs.keys() - {"compiled"}, key=lambda form: times[form].median)
+    ratios = {form: np.median(np.divide(times["ours"].wall, times[form].wall)) for form in theirs}
     peak_gflops = workload.matmul_gflops("float32")
     task_seconds = _task_seconds(case, model, batch, max(10, round(TASK_SECONDS / estimate)))
     return {
@@ -129,7 +132,8 @@ def measure(case: Case) -> dict[str, Any]:
         "task_ms": 1e3 * task_seconds,
         "torch_ms": 1e3 * times[fastest].median,
         "torch_form": fastest,
-        "ratio": np.median(np.divide(times["ours"].wall, times[fastest].wall)),
+        "ratio": ratios[fastest],
+        "ratio_to_compiled": ratios.get("compiled"),
         "peak_gflops": peak_gflops,
         "share_of_peak": _operations(model, params, batch)
         / times["ours"].median
