@@ -1,6 +1,7 @@
 """The task "text" at real sites. CI runs this file in its environment with PyTorch."""
 
 import shutil
+import threading
 
 import jax
 import numpy as np
@@ -12,8 +13,21 @@ from tests.support import real_sites
 
 pytest.importorskip("torchax")
 
+from ccl_jax.tasks.text import checkpoint
 from tests.tasks.test_text import TOPICS, command, flags, save_model, settings
 from tests.tasks.test_text_jobs import PAIRS, PROMPTS, with_replies
+
+
+@pytest.fixture(autouse=True)
+def load_in_turn(monkeypatch):
+    """While transformers loads a model, it disables the tying of weights in all threads."""
+    lock, load = threading.RLock(), checkpoint.load
+
+    def locked(*args, **kwargs):
+        with lock:
+            return load(*args, **kwargs)
+
+    monkeypatch.setattr(checkpoint, "load", locked)
 
 
 @pytest.mark.parametrize(
