@@ -45,7 +45,8 @@ def test_the_tree_needs_no_more_rounds_or_bytes_than_gossip(tmp_path, capsys, mo
     assert tree["bytes_sent_per_agent_max"] < gossip["bytes_sent_per_agent_max"]
 
     def table():
-        return [line for line in capsys.readouterr().out.splitlines() if "%" in line]
+        lines = capsys.readouterr().out.splitlines()
+        return [line for line in lines if "%" in line and "95% interval" not in line]
 
     first = table()
     assert len(first) == 3
