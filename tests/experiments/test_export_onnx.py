@@ -18,6 +18,7 @@ from ccl_jax import models
 from ccl_jax.models import hub
 from ccl_jax.models.resnet import ResNet
 from ccl_jax.models.vit import ViT
+from ccl_jax.runs.adapters.images.predictor import ImagePredictor
 from experiments import export, shown
 from experiments._support import onnx_export
 from tests.support import hospital_table, reports, saved_run
@@ -79,7 +80,7 @@ def loaded(folder, name, norm=None, dtype=jnp.float32):
     params, state = models.init(model, jax.random.key(0), info.image_shape)
     variables = {"params": params, **jax.tree.map(lambda x: x + 0.1, state)}
     config = CONFIG.replace(model=name, norm=norm)
-    return ccl_jax.LoadedRun(folder, config, info, 1, None, model, {}, variables)
+    return ccl_jax.LoadedRun(folder, config, ImagePredictor(model, info), 1, None, {}, variables)
 
 
 # Other test files register models when they are imported.
@@ -146,10 +147,13 @@ class FlaxModel(nn.Module):
 def test_a_model_of_flax_layers(tmp_path):
     variables = {"params": drawn(FlaxModel(), (33, 38, 3))}
     run = loaded(tmp_path, "digits-cnn")
-    run = dataclasses.replace(run, model=FlaxModel(), consensus=variables)
+    run = dataclasses.replace(
+        run, predictor=ImagePredictor(FlaxModel(), run.dataset), consensus=variables
+    )
     assert_equal_logits(run, export.export(run, "onnx"))
+    calling_python = ImagePredictor(FlaxModel(calls_python=True), run.dataset)
     with pytest.raises(ValueError, match="jax2onnx cannot convert model"):
-        export.export(dataclasses.replace(run, model=FlaxModel(calls_python=True)), "onnx")
+        export.export(dataclasses.replace(run, predictor=calling_python), "onnx")
 
 
 @pytest.mark.slow
