@@ -123,7 +123,6 @@ def test_the_optimizer_is_timed_after_its_first_steps(folder, monkeypatch):
     assert counts == {0, *range(100, 106)}
 
 
-@pytest.mark.slow
 def test_slow_sites_are_measured_without_their_data(folder):
     seen = []
 

@@ -76,7 +76,6 @@ def test_the_message_omits_what_follows_from_a_differing_flag(tmp_path, capsys):
     assert all(phrase.startswith("--") for phrase in difference.split(": ")[-1].split("; "))
 
 
-@pytest.mark.slow
 def test_the_others_wait_for_a_site_that_corrects_a_cell(tmp_path):
     flags, file = write_sites("table", tmp_path), tmp_path / "data/c/t.csv"
     correct = file.read_text()
